@@ -10,10 +10,11 @@ use synapsedb_pg::{client, replication};
 use synapsedb_spool::{Tail, Writer};
 
 use super::guard::SafetyCheckError;
+use crate::global::server::commit_sessions;
 use crate::queries;
 use crate::recent::RecentWrites;
 use crate::this_node::ThisNode;
-use crate::this_node::origin::{GLOBAL_ORIGIN, origin_name};
+use crate::this_node::origin::{GLOBAL_ORIGINS, origin_name};
 
 /// Written to the local spool before the slot is created, so that a slot with an empty spool proves that the spool was
 /// lost.
@@ -65,7 +66,10 @@ pub async fn install(
             .with_context(|| format!("could not create role {}", admin::ROLE))?;
     }
     // The stream names a transaction's origin only if that existed when the transaction first wrote.
-    client.query(queries::PUT_ORIGIN, &[&database.qualify(GLOBAL_ORIGIN)]).await?;
+    // Apply workers also cache the numbers of origins, which a new origin could reuse.
+    for origin in &GLOBAL_ORIGINS[..commit_sessions(client, database).await?] {
+        client.query(queries::PUT_ORIGIN, &[&database.qualify(origin)]).await?;
+    }
     client
         .query(include_str!("sql/adopt_existing.sql"), &[])
         .await

@@ -24,13 +24,13 @@ use tokio::time::sleep;
 use crate::failure::{ApplyError, ApplyResult, Cause, ChangeResult, Failure};
 use crate::input::Input;
 use crate::plan::cache::PlanCache;
-use crate::session::{ApplySession, Outcome, Parameter, StatementResult};
+use crate::session::{ApplySession, Outcome, Parameter, Purpose, StatementResult};
 use crate::source::Source;
 use blockers::{BlockerWatch, Waiter};
 use wal_flusher::WalFlusher;
 
 /// The statements that every apply worker needs.
-const STATEMENTS: [(&str, &str); 12] = [
+const STATEMENTS: &[(&str, &str)] = &[
     ("share_definitions", include_str!("../sql/share_definitions.sql")),
     ("begin", include_str!("../sql/begin_apply.sql")),
     ("end", include_str!("../sql/end_apply.sql")),
@@ -42,6 +42,11 @@ const STATEMENTS: [(&str, &str); 12] = [
     ("foreign_keys", queries::TABLE_FOREIGN_KEYS),
     ("ddl", include_str!("sql/call_run_ddl.sql")),
     ("ddl_done", include_str!("sql/ddl_done.sql")),
+    ("begin_block", "begin"),
+    ("commit_block", "commit"),
+    ("copy_prepared", include_str!("sql/copy_prepared.sql")),
+    ("copy_recorded", include_str!("sql/copy_recorded.sql")),
+    ("record_copy", include_str!("sql/record_copy.sql")),
     ("limit", include_str!("../sql/limit_statements.sql")),
 ];
 
@@ -255,8 +260,7 @@ impl<'a> Pipeline<'a> {
             return Ok(());
         };
         let gid = claim.gid().to_string();
-        self.session
-            .queue(include_str!("sql/record_copy.sql"), &[Parameter::Text(gid.as_bytes())])?;
+        self.session.execute("record_copy", &[Parameter::Text(gid.as_bytes())], Purpose::Other)?;
         if claim.is_released() {
             // The vote was durable, so the transaction that replaces it must be durable too.
             self.session

@@ -311,6 +311,11 @@ impl ApplySession {
     ) -> Result<Result<StatementResult, ServerError>> {
         self.prepare("", sql)?;
         self.execute("", parameters, Purpose::Lookup)?;
+        self.run_queued().await
+    }
+
+    /// Like [`ApplySession::run`], for the queued statements. Returns the rows of all lookups among them.
+    pub(crate) async fn run_queued(&mut self) -> Result<Result<StatementResult, ServerError>> {
         self.end_batch().await?;
         Ok(match self.error.take() {
             Some(error) => Err(error),

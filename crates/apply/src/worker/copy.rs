@@ -12,7 +12,7 @@ use synapsedb_spool::{Frame, Header};
 
 use super::ApplyWorker;
 use crate::failure::{ApplyError, ApplyResult};
-use crate::session::{Parameter, SqlFailure};
+use crate::session::{Parameter, Purpose, SqlFailure};
 
 impl ApplyWorker<'_> {
     /// [`ApplyWorker::admit`] for the copy that starts with `first`.
@@ -35,10 +35,13 @@ impl ApplyWorker<'_> {
             &self.recent.node,
             self.recent.branches.claim(gid.clone(), self.pipeline.session.pid).await,
         );
+        let is_known = claim.is_prepared() || self.is_known_to_server(&gid).await?;
         // In this order: a transaction is visible before it leaves pg_prepared_xacts.
-        if claim.is_prepared() || server::is_prepared(node, &gid).await? {
+        if claim.is_prepared() || is_known && server::is_prepared(node, &gid).await? {
             self.commit_prepared(claim, first, &header).await?;
-        } else if server::uncommitted(node, std::slice::from_ref(&gid)).await?.is_empty() {
+        } else if is_known
+            && server::uncommitted(node, std::slice::from_ref(&gid)).await?.is_empty()
+        {
             claim.committed();
             self.skip_duplicate(&gid, first, &header).await?;
         } else {
@@ -46,6 +49,16 @@ impl ApplyWorker<'_> {
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Whether the transaction may be prepared or committed here. On a node that has not voted, it is usually neither.
+    async fn is_known_to_server(&mut self, gid: &Gid) -> ApplyResult<bool> {
+        let (session, gid) = (&mut self.pipeline.session, gid.to_string());
+        // Two statements, so that the snapshot of the second follows the first.
+        for statement in ["copy_prepared", "copy_recorded"] {
+            session.execute(statement, &[Parameter::Text(gid.as_bytes())], Purpose::Lookup)?;
+        }
+        Ok(!session.run_queued().await?.map_err(SqlFailure)?.rows.is_empty())
     }
 
     /// Commits the transaction that this node has prepared. If the copy needs conflict resolution, the prepared
@@ -79,10 +92,12 @@ impl ApplyWorker<'_> {
         // A failure from here on closes the session, which would otherwise report this position with its next commit.
         let (lsn, time) = (header.commit_lsn.to_string(), sql_time(header.commit_time));
         let position = [&lsn, &time].map(|text| Parameter::Text(text.as_bytes()));
-        let set =
-            self.pipeline.session.run(include_str!("../sql/end_apply.sql"), &position).await?;
-        set.map_err(SqlFailure)?;
-        self.pipeline.session.query(&server::commit_statement(claim.gid())).await?;
+        // No Sync separates the statements, so the server skips the commit if it could not set the position.
+        let session = &mut self.pipeline.session;
+        session.execute("begin_block", &[], Purpose::Other)?;
+        session.execute("end", &position, Purpose::Other)?;
+        session.execute("commit_block", &[], Purpose::Other)?;
+        session.run(&server::commit_statement(claim.gid()), &[]).await?.map_err(SqlFailure)?;
         self.pipeline.committed(header.commit_lsn);
         claim.committed();
         Ok(())

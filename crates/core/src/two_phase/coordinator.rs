@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::decision_log::{Command, Status};
 use super::gid::Gid;
-use super::participant::{Participant, Vote};
+use super::participant::{Participant, Scope, Vote};
 use crate::ids::NodeId;
 use crate::time::Timestamp;
 
@@ -28,6 +28,8 @@ pub enum Event<'a> {
     LogChanged(Status<'a>),
     /// The origin has committed the transaction, so the client's next transaction will see it.
     Committed,
+    /// The requested votes take longer than usual.
+    Delayed,
     /// Another timeout period has passed.
     Timeout,
 }
@@ -59,6 +61,8 @@ enum Phase {
     Voting {
         participants: Vec<Participant>,
         votes: BTreeMap<NodeId, Vote>,
+        /// The voters that have not been asked.
+        reserve: BTreeSet<NodeId>,
     },
     /// The commit has been proposed.
     Committing,
@@ -69,13 +73,24 @@ enum Phase {
 
 impl Coordinator {
     /// Starts to coordinate a transaction that is prepared on its origin, which counts as the origin's vote.
-    pub fn start(now: Timestamp, gid: Gid, participants: Vec<Participant>) -> (Self, Vec<Effect>) {
+    ///
+    /// Only the indispensable voters are asked, and as many of the `preferred` voters as complete every quorum. The
+    /// others are asked after a refusal or a delay, or immediately if the preferred voters do not suffice.
+    pub fn start(
+        now: Timestamp,
+        gid: Gid,
+        participants: Vec<Participant>,
+        preferred: &[NodeId],
+    ) -> (Self, Vec<Effect>) {
         let origin = gid.origin();
         let voters: BTreeSet<NodeId> =
             participants.iter().flat_map(|participant| &participant.voters).copied().collect();
+        let quorum = preferred_quorum(origin, &participants, preferred);
         let peers = voters.into_iter().filter(|voter| *voter != origin);
-        let mut effects: Vec<Effect> = peers.map(Effect::RequestVote).collect();
-        let phase = Phase::Voting { participants, votes: BTreeMap::new() };
+        let (asked, reserve): (BTreeSet<_>, _) =
+            peers.partition(|voter| quorum.as_ref().is_none_or(|quorum| quorum.contains(voter)));
+        let mut effects: Vec<Effect> = asked.into_iter().map(Effect::RequestVote).collect();
+        let phase = Phase::Voting { participants, votes: BTreeMap::new(), reserve };
         let mut coordinator = Self { gid, phase };
         effects.extend(coordinator.count(now, origin, Vote::Yes));
         (coordinator, effects)
@@ -93,6 +108,7 @@ impl Coordinator {
             }
             Event::LogChanged(Status::Expired) => self.respond(Response::Aborted),
             Event::Committed => self.respond(Response::Committed),
+            Event::Delayed => self.ask_reserve(),
             Event::Timeout => self.time_out(),
         }
     }
@@ -102,13 +118,18 @@ impl Coordinator {
         matches!(self.phase, Phase::Voting { .. })
     }
 
+    /// Whether [`Event::Delayed`] would request further votes.
+    pub fn has_reserve(&self) -> bool {
+        matches!(&self.phase, Phase::Voting { reserve, .. } if !reserve.is_empty())
+    }
+
     /// Whether the client has its response, so that the coordinator can be dropped.
     pub fn is_finished(&self) -> bool {
         self.phase == Phase::Finished
     }
 
     fn count(&mut self, now: Timestamp, voter: NodeId, vote: Vote) -> Vec<Effect> {
-        let Phase::Voting { participants, votes } = &mut self.phase else { return vec![] };
+        let Phase::Voting { participants, votes, .. } = &mut self.phase else { return vec![] };
         votes.entry(voter).or_insert(vote);
         let has_accepted = |node| votes.get(&node) == Some(&Vote::Yes);
         let may_accept = |node| votes.get(&node) != Some(&Vote::No);
@@ -116,10 +137,15 @@ impl Coordinator {
             self.phase = Phase::Committing;
             vec![Effect::Propose(Command::Commit { gid: self.gid.clone(), time: now })]
         } else if participants.iter().all(|participant| participant.has_quorum(may_accept)) {
-            vec![]
+            if vote == Vote::No { self.ask_reserve() } else { vec![] }
         } else {
             self.abort()
         }
+    }
+
+    fn ask_reserve(&mut self) -> Vec<Effect> {
+        let Phase::Voting { reserve, .. } = &mut self.phase else { return vec![] };
+        std::mem::take(reserve).into_iter().map(Effect::RequestVote).collect()
     }
 
     fn time_out(&mut self) -> Vec<Effect> {
@@ -143,4 +169,20 @@ impl Coordinator {
         let previous = std::mem::replace(&mut self.phase, Phase::Finished);
         if previous == Phase::Finished { vec![] } else { vec![Effect::Respond(response)] }
     }
+}
+
+/// The origin, the indispensable voters and the shortest prefix of `preferred` that satisfy all participants.
+fn preferred_quorum(
+    origin: NodeId,
+    participants: &[Participant],
+    preferred: &[NodeId],
+) -> Option<BTreeSet<NodeId>> {
+    let unanimous = participants.iter().filter(|participant| participant.scope == Scope::All);
+    let mut quorum: BTreeSet<_> =
+        unanimous.flat_map(|it| &it.voters).copied().chain([origin]).collect();
+    let mut candidates = preferred.iter();
+    while !participants.iter().all(|it| it.has_quorum(|node| quorum.contains(&node))) {
+        quorum.insert(*candidates.next()?);
+    }
+    Some(quorum)
 }

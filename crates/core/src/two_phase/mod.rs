@@ -19,6 +19,7 @@ mod gid;
 mod participant;
 mod proposal;
 mod pruning;
+mod rotation;
 
 pub use self::branch::Branch;
 pub use self::coordinator::Coordinator;
@@ -27,3 +28,4 @@ pub use self::gid::{Gid, InvalidGid};
 pub use self::participant::{Participant, Scope, Vote};
 pub use self::proposal::{Condition, Proposal, voters};
 pub use self::pruning::{Pruning, Sweep};
+pub use self::rotation::VoterRotation;

@@ -30,8 +30,9 @@ impl Model {
             (0..3).map(node_id).collect()
         };
         let participants = vec![Participant { voters, scope: self.scenario.scope }];
+        let preferred = self.scenario.preferred.get(t).copied().map(node_id);
         let (coordinator, effects) =
-            Coordinator::start(clock(t), self.gids[t].clone(), participants);
+            Coordinator::start(clock(t), self.gids[t].clone(), participants, preferred.as_slice());
         self.store_coordinator(world, t, coordinator, effects)
     }
 

@@ -116,6 +116,18 @@ fn one_of_two_waiting_rivals_commits_with_a_node_down() {
 }
 
 #[test]
+fn one_rival_commits_when_a_preferred_voter_is_frozen() {
+    let scenario = Scenario { down: Some(C), preferred: &[C, A], ..RIVALS };
+    let script: [&[Action]; 3] = [
+        &[Prepare(T), Prepare(R), DeliverRequest(A, R), Delay(T), DeliverRequest(B, T)],
+        &[Run(B, T), NotifyBranch(B, R), Run(B, T)],
+        &[DeliverYes(B, T), DeliverProposal(1)],
+    ];
+    let world = play(scenario, &script, &[(Rule::AskReserveAfterDelay, Stuck)]);
+    assert_eq!(world.transactions.map(|t| t.is_committed), [Some(true), Some(false)]);
+}
+
+#[test]
 fn voter_crashes_between_prepare_and_vote() {
     let scenario = Scenario { faults: &[Fault::Crash], ..SINGLE };
     // The search covers the continuations in which the vote is lost, and those in which the request is repeated.

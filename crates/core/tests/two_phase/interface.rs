@@ -7,7 +7,7 @@ use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::coordinator::{Effect, Event, Response};
 use synapsedb_core::two_phase::{
     Branch, Command, Commit, Condition, Coordinator, DecisionLog, Gid, Participant, Proposal,
-    Pruning, Scope, Status, Sweep, Vote, branch, voters,
+    Pruning, Scope, Status, Sweep, Vote, VoterRotation, branch, voters,
 };
 
 use crate::model::node_id;
@@ -131,8 +131,9 @@ fn every_participant_needs_its_quorum() {
         Participant { voters: [1, 3].map(node_id).into(), scope: Scope::All },
     ];
     let now = Timestamp(9);
-    let (mut coordinator, requests) = Coordinator::start(now, gid(1, 0), participants);
-    assert_eq!(requests, [1, 2, 3].map(|n| Effect::RequestVote(node_id(n))));
+    let (mut coordinator, requests) = Coordinator::start(now, gid(1, 0), participants, &[]);
+    assert_eq!(requests, [1, 3].map(|n| Effect::RequestVote(node_id(n))));
+    assert_eq!(coordinator.step(now, Event::Delayed), [Effect::RequestVote(node_id(2))]);
     for (n, vote) in [(1, Vote::Yes), (1, Vote::Yes), (2, Vote::No), (4, Vote::Yes)] {
         assert_eq!(coordinator.step(now, Event::Voted(node_id(n), vote)), []);
     }
@@ -144,6 +145,66 @@ fn every_participant_needs_its_quorum() {
         coordinator.step(now, Event::Voted(node_id(3), Vote::Yes)),
         [Effect::Propose(Command::Commit { gid: gid(1, 0), time: now })]
     );
+}
+
+/// Of five nodes, node 0 is the origin and node 1 owns a written shard.
+fn start_on_five_nodes(preferred: &[usize]) -> (Coordinator, Vec<Effect>) {
+    let participants = vec![
+        Participant { voters: (0..5).map(node_id).collect(), scope: Scope::Majority },
+        Participant { voters: [node_id(1)].into(), scope: Scope::All },
+    ];
+    let preferred: Vec<_> = preferred.iter().copied().map(node_id).collect();
+    Coordinator::start(Timestamp(9), gid(1, 0), participants, &preferred)
+}
+
+#[test]
+fn only_required_voters_are_asked_until_one_refuses() {
+    let request = |n| Effect::RequestVote(node_id(n));
+    assert_eq!(start_on_five_nodes(&[1, 7]).1, [1, 2, 3, 4].map(request));
+    let (mut coordinator, requests) = start_on_five_nodes(&[7, 4, 2]);
+    assert_eq!(requests, [1, 4].map(request));
+    let refusal = Event::Voted(node_id(4), Vote::No);
+    assert_eq!(coordinator.step(Timestamp(9), refusal), [2, 3].map(request));
+    assert_eq!(coordinator.step(Timestamp(9), Event::Delayed), []);
+}
+
+#[test]
+fn prompt_voters_take_turns_between_surveys() {
+    let (mut rotation, [b, c]) = (VoterRotation::default(), [1, 2].map(node_id));
+    assert_eq!((rotation.preferred(0), rotation.delay_ms()), (vec![], 10));
+    rotation.record_survey(vec![b, c]);
+    let first = [1, 2, 1000, 1001].map(|now_ms| rotation.preferred(now_ms).first().copied());
+    assert_eq!(first, [Some(c), Some(b), None, Some(c)]);
+    (0..9).for_each(|_| rotation.record_duration(u64::MAX));
+    assert_eq!(rotation.delay_ms(), 250);
+}
+
+/// The survivors cannot know whether the owner voted, so the votes alone must not commit the transaction.
+#[test]
+fn survivors_decide_without_the_origin_and_a_required_owner() {
+    let (gid, now, (mut coordinator, _)) = (gid(1, 0), Timestamp(9), start_on_five_nodes(&[2]));
+    coordinator.step(now, Event::Voted(node_id(2), Vote::Yes));
+    let effects = coordinator.step(now, Event::Voted(node_id(1), Vote::Yes));
+    let [Effect::Propose(commit)] = &effects[..] else {
+        panic!("a response before the decision: {effects:?}")
+    };
+    for (recorded, expected) in [
+        (vec![], branch::Effect::RollbackPrepared),
+        (vec![commit.clone()], branch::Effect::Publish(now)),
+    ] {
+        let (mut log, mut survivor) = (DecisionLog::default(), Branch::recover(true, false));
+        let mut step = |log: &DecisionLog, event| {
+            survivor.step(
+                &branch::Context { here: node_id(2), gid: &gid, status: log.status(&gid) },
+                event,
+            )
+        };
+        log.apply(&recorded);
+        let effects = step(&log, branch::Event::Timeout);
+        let [branch::Effect::Propose(resolution)] = &effects[..] else { panic!("{effects:?}") };
+        log.apply(&[resolution.clone(), commit.clone()]);
+        assert_eq!(step(&log, branch::Event::LogChanged), [expected]);
+    }
 }
 
 #[test]

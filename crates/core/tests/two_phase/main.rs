@@ -56,6 +56,14 @@ fn one_rival_wins_with_a_node_down() {
 }
 
 #[test]
+fn rivals_that_ask_one_voter_first() {
+    for preferred in [&[B, A], &[B, C], &[C, A], &[C, C]] {
+        check(Scenario { preferred, slow_raft: true, slow_statements: true, ..RIVALS });
+        check(Scenario { preferred, faults: &[Crash, Loss], ..LOSSY_RIVALS });
+    }
+}
+
+#[test]
 fn rivals_with_early_timeout_and_crash() {
     check(Scenario { early_timeouts: 1, faults: &[Crash], ..LOSSY_RIVALS });
 }

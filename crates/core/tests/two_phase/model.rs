@@ -105,6 +105,12 @@ impl Model {
             add(!has(world.started, t) && !world.nodes[origin].is_lost, Action::Prepare(t));
             add(is_coordinated && world.nodes[origin].log != 0, Action::NotifyCoordinator(t));
             add(is_coordinated && lossy, Action::TimeOutCoordinator(t));
+            let coordinator = world.transactions[t].coordinator;
+            let has_reserve = coordinator.is_some_and(|it| self.coordinators.get(it).has_reserve());
+            add(
+                has_reserve && !self.scenario.bypasses(Rule::AskReserveAfterDelay),
+                Action::Delay(t),
+            );
             add(pruning && world.log != 0, Action::Prune(t));
         }
         for (n, node) in world.nodes.iter().enumerate().filter(|(_, node)| !node.is_lost) {
@@ -176,6 +182,7 @@ impl Model {
             }
             Action::TimeOutBranch(n, t) => self.step(world, n, t, ToBranch::Timeout)?,
             Action::TimeOutCoordinator(t) => self.coordinate(world, t, ToCoordinator::Timeout)?,
+            Action::Delay(t) => self.coordinate(world, t, ToCoordinator::Delayed)?,
             Action::Prune(t) => self.prune(world, t)?,
             Action::Crash(n) => self.crash(world, n),
             Action::Lose(n, entries) => {

@@ -36,6 +36,12 @@ fn voter_checks_row_versions() {
 }
 
 #[test]
+fn voter_prepares_only_after_its_checks() {
+    let scenario = Scenario { lossy: true, ..RIVALS };
+    assert_necessary(Rule::CheckBeforePrepare, scenario, Violation::LostUpdate);
+}
+
+#[test]
 fn older_vote_wounds_younger_rival() {
     assert_necessary(Rule::Wound, Scenario { scope: Scope::All, ..RIVALS }, Violation::Stuck);
 }

@@ -18,6 +18,8 @@ pub struct Scenario {
     /// The origins of T and R.
     pub origins: &'static [usize],
     pub scope: Scope,
+    /// The voters that T and R ask first. Without one, a transaction asks all voters immediately.
+    pub preferred: &'static [usize],
     /// Whether the global transactions update the row. Otherwise they insert into a table without a key, where neither
     /// locks nor versions protect them.
     pub updates_row: bool,
@@ -52,6 +54,8 @@ pub enum Fault {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     Quorum,
+    AskReserveAfterDelay,
+    CheckBeforePrepare,
     AwaitSeenWrites,
     CheckVersions,
     Wound,
@@ -81,6 +85,7 @@ pub enum Rule {
 pub const RIVALS: Scenario = Scenario {
     origins: &[A, B],
     scope: Scope::Majority,
+    preferred: &[],
     updates_row: true,
     local_writers: &[],
     down: None,

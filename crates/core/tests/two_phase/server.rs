@@ -13,7 +13,7 @@ use crate::copies::Copies;
 use crate::invariants::{observe, require};
 use crate::model::{Model, node_id};
 use crate::scenario::{R, Rule, T, U};
-use crate::world::{Entry, Positions, Statement, Violation, World, bit, has};
+use crate::world::{Action, Entry, Positions, Statement, Violation, World, bit, has};
 
 /// The copies of a write in the streams, up to the given positions.
 pub fn copies(world: &World, positions: Positions, write: usize) -> Copies {
@@ -157,6 +157,11 @@ impl Model {
         }
         let is_stale = self.updates_row(t) && self.unseen_heads(world, n, seen) != 0;
         if is_stale && !self.scenario.bypasses(Rule::CheckVersions) {
+            if self.scenario.bypasses(Rule::CheckBeforePrepare) {
+                // A pipelined PREPARE has run, and the agent crashes before it can roll the transaction back.
+                world.nodes[n].prepared |= bit(t);
+                return self.perform(world, Action::Crash(n));
+            }
             return self.complete(world, n, t, Event::VoteFailed);
         }
         world.nodes[n].prepared |= bit(t);

@@ -97,6 +97,8 @@ pub enum Action {
     ReplicateLog(usize),
     NotifyBranch(usize, usize),
     NotifyCoordinator(usize),
+    /// The coordinator stops waiting for its preferred voter alone.
+    Delay(usize),
     TimeOutBranch(usize, usize),
     TimeOutCoordinator(usize),
     Prune(usize),

@@ -117,6 +117,16 @@ impl Connection {
     /// it was fatal.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Row>> {
         frontend::query(self.writer.buffer(), sql)?;
+        self.rows().await
+    }
+
+    /// Sends the buffered messages of the extended protocol with a Sync. Otherwise like [`Connection::query`].
+    pub async fn sync(&mut self) -> Result<Vec<Row>> {
+        frontend::sync(self.writer.buffer());
+        self.rows().await
+    }
+
+    async fn rows(&mut self) -> Result<Vec<Row>> {
         self.writer.flush().await?;
         let mut rows = Vec::new();
         let mut failed = None;

@@ -2,9 +2,7 @@
 
 use synapsedb_core::ids::NodeId;
 use synapsedb_replica::terms::marker::REVERT_ORIGIN;
-use synapsedb_replica::this_node::origin::{
-    GLOBAL_ORIGIN, is_internal, is_variant, parse_origin_name,
-};
+use synapsedb_replica::this_node::origin::{is_global, is_internal, is_variant, parse_origin_name};
 
 /// The replication origin that the stream named most recently.
 #[derive(Default)]
@@ -42,7 +40,7 @@ impl StreamOrigin {
 
     /// Whether the open transaction is a global transaction that this node publishes.
     pub(super) fn is_global(&self) -> bool {
-        self.is_external && is_variant(&self.name, GLOBAL_ORIGIN)
+        self.is_external && is_global(&self.name)
     }
 
     /// Whether this is the origin under which orphans are reverted.

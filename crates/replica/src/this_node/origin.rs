@@ -43,9 +43,18 @@ pub fn is_variant(name: &str, base: &str) -> bool {
 /// timestamps. Their rows are the node's own, like those of an origin outside the cluster.
 pub const GLOBAL_ORIGIN: &str = "synapsedb_global";
 
+/// That origin and its equivalents, one for each session that commits concurrently.
+pub const GLOBAL_ORIGINS: [&str; 4] =
+    [GLOBAL_ORIGIN, "synapsedb_global1", "synapsedb_global2", "synapsedb_global3"];
+
+/// Whether `name` is one of the [`GLOBAL_ORIGINS`] of some database.
+pub fn is_global(name: &str) -> bool {
+    GLOBAL_ORIGINS.contains(&DatabaseId::split(name).0)
+}
+
 /// Whether writes under an origin concern only this node.
 pub fn is_internal(name: &str) -> bool {
-    name.starts_with("synapsedb_") && !is_variant(name, GLOBAL_ORIGIN)
+    name.starts_with("synapsedb_") && !is_global(name)
 }
 
 /// Like [`take`], and creates the origin if it is missing.

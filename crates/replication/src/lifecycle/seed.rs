@@ -18,7 +18,9 @@ use synapsedb_pg::{Config as PgConfig, client, replication};
 use synapsedb_replica::catalog_writes;
 use synapsedb_replica::guard;
 use synapsedb_replica::queries;
-use synapsedb_replica::this_node::origin::{GLOBAL_ORIGIN, origin_name, parse_origin_in};
+use synapsedb_replica::this_node::origin::{
+    GLOBAL_ORIGIN, GLOBAL_ORIGINS, origin_name, parse_origin_in,
+};
 use synapsedb_spool::{self as spool, SpoolError, SpoolId};
 use tokio_postgres::Row;
 
@@ -66,11 +68,14 @@ pub async fn adopt(
         .context("could not record the origin of the copied rows")?;
     // The new node uses the origin of global commits for its own writes. The existing rows move to a worker origin of
     // the copied node, by which every reader attributes them to that node.
-    let inherited = format!("{}_w0", origin_name(database.id, copied.node, copied.incarnation));
-    client
-        .execute(catalog_writes::RENAME_ORIGIN, &[&inherited, &database.id.qualify(GLOBAL_ORIGIN)])
-        .await
-        .context("could not record the origin of the copied global transactions")?;
+    for (number, origin) in GLOBAL_ORIGINS.iter().enumerate() {
+        let inherited =
+            format!("{}_w{number}", origin_name(database.id, copied.node, copied.incarnation));
+        client
+            .execute(catalog_writes::RENAME_ORIGIN, &[&inherited, &database.id.qualify(origin)])
+            .await
+            .context("could not record the origin of the copied global transactions")?;
+    }
     let (node, incarnation) = (i32::from(identity.node.get()), i64::from(identity.incarnation.0));
     let row = client
         .query_one(include_str!("sql/seed_node.sql"), &[&node, &incarnation])

@@ -19,29 +19,34 @@ pub(super) struct PreparedStatements {
 }
 
 impl PreparedStatements {
-    /// Runs a statement, and prepares it first if necessary.
-    pub(super) async fn query(
+    /// The statement with this text, which is prepared if necessary.
+    pub(super) async fn get(
         &mut self,
         client: &Client,
         sql: &str,
-        parameters: &[Option<&str>],
-    ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let statement = match self.statements.get(sql) {
-            Some(statement) => statement.clone(),
-            None => {
-                if self.sql_bytes >= SQL_BYTES_MAX {
-                    *self = Self::default();
-                }
-                let statement = client.prepare(sql).await?;
-                self.sql_bytes += sql.len();
-                self.statements.insert(sql.to_owned(), statement.clone());
-                statement
-            }
-        };
-        let parameters: Vec<_> = parameters.iter().copied().map(TextParameter).collect();
-        let parameters: Vec<_> = parameters.iter().map(|it| it as &(dyn ToSql + Sync)).collect();
-        client.query(&statement, &parameters).await
+    ) -> Result<Statement, tokio_postgres::Error> {
+        if let Some(statement) = self.statements.get(sql) {
+            return Ok(statement.clone());
+        }
+        if self.sql_bytes >= SQL_BYTES_MAX {
+            *self = Self::default();
+        }
+        let statement = client.prepare(sql).await?;
+        self.sql_bytes += sql.len();
+        self.statements.insert(sql.to_owned(), statement.clone());
+        Ok(statement)
     }
+}
+
+/// Runs a statement.
+pub(super) async fn query(
+    client: &Client,
+    statement: &Statement,
+    parameters: &[Option<&str>],
+) -> Result<Vec<Row>, tokio_postgres::Error> {
+    let parameters: Vec<_> = parameters.iter().copied().map(TextParameter).collect();
+    let parameters: Vec<_> = parameters.iter().map(|it| it as &(dyn ToSql + Sync)).collect();
+    client.query(statement, &parameters).await
 }
 
 /// A value of any type in its text form, or null.

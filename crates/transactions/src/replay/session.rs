@@ -10,9 +10,9 @@ use synapsedb_pg::client::Client;
 use synapsedb_replica::server_errors::sqlstate;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::writer_settings::WriterSettings;
-use tokio_postgres::{Row, SimpleQueryMessage, SimpleQueryRow};
+use tokio_postgres::{Row, SimpleQueryMessage, SimpleQueryRow, Statement};
 
-use super::prepared::PreparedStatements;
+use super::prepared::{self, PreparedStatements};
 use super::staging::{self, LargeValues};
 
 /// See the [module](self).
@@ -107,7 +107,22 @@ impl Session {
         sql: &str,
         parameters: &[Option<&str>],
     ) -> Result<Vec<TextRow>> {
-        let rows = self.prepared.query(&self.client, sql, parameters).await?;
+        let statement = self.prepare(sql).await?;
+        self.execute(&statement, parameters).await
+    }
+
+    /// The first half of [`Session::query_prepared`].
+    pub(super) async fn prepare(&mut self, sql: &str) -> Result<Statement> {
+        Ok(self.prepared.get(&self.client, sql).await?)
+    }
+
+    /// The second half. The server runs concurrent calls in the order in which they are first polled.
+    pub(super) async fn execute(
+        &self,
+        statement: &Statement,
+        parameters: &[Option<&str>],
+    ) -> Result<Vec<TextRow>> {
+        let rows = prepared::query(&self.client, statement, parameters).await?;
         self.progress.fetch_add(1, Ordering::Relaxed);
         Ok(rows.into_iter().map(TextRow::Prepared).collect())
     }

@@ -21,7 +21,7 @@ use super::target::{Check, ForeignKeySide, Target};
 const BYTEWISE: &str = "collate pg_catalog.\"C\"";
 
 /// The largest number of rows in a prepared statement. Each number of rows needs a statement of its own.
-const PREPARED_ROWS_MAX: usize = 8;
+pub(super) const PREPARED_ROWS_MAX: usize = 8;
 /// The largest size of its values. The client keeps a buffer of that size.
 const PREPARED_BYTES_MAX: usize = 64 << 10;
 

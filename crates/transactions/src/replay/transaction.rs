@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use futures_util::future::{join, join_all};
 use synapsedb_core::change::{Change, Relation, Value};
 use synapsedb_core::history::Digest;
 use synapsedb_pg::client::Client;
@@ -19,8 +20,11 @@ use super::check_queue::CheckQueue;
 use super::constraints;
 use super::refusal::Refusal;
 use super::session::{Access, Session, TextRow, text};
-use super::statement::{Statement, StoredVersion, Values};
+use super::statement::{PREPARED_ROWS_MAX, Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
+
+/// The most batches that are sent in one round trip. `join_all` polls so few futures in their order.
+const PIPELINED_BATCHES_MAX: usize = 24;
 
 /// Replays transactions one after the other. The caller begins and ends each of them in the session, and must run
 /// [`as_owner::FINISH`](synapsedb_cluster::postgres::as_owner::FINISH) before the end.
@@ -37,6 +41,8 @@ pub struct Replay {
     /// The settings for the next changes.
     settings: Option<WriterSettings>,
     checks: CheckQueue,
+    /// The signatures of the tables, if the last flush has read them after its statements.
+    signatures: Option<Vec<String>>,
     /// Whether small batches use [`Session::query_prepared`], whose lock the caller then takes in each transaction.
     pub(super) may_prepare: bool,
 }
@@ -77,6 +83,7 @@ impl Replay {
             pending: PendingBatches::default(),
             checks: CheckQueue::default(),
             settings: None,
+            signatures: None,
             may_prepare: false,
         }
     }
@@ -84,6 +91,7 @@ impl Replay {
     /// Discards what remains of the previous transaction.
     pub fn reset(&mut self, recent: &RecentWrites) {
         (self.tables, self.numbers, self.pending, self.checks, self.settings) = Default::default();
+        self.signatures = None;
         let catalog = recent.catalog();
         if std::mem::replace(&mut self.catalog, catalog) != catalog {
             self.described.clear();
@@ -157,7 +165,9 @@ impl Replay {
     /// A row no longer exists, a table has changed, or the server reports an error.
     pub async fn flush(&mut self, recent: &RecentWrites) -> Result<Vec<WrittenRows>> {
         let mut written = Vec::new();
-        for batch in self.pending.take() {
+        let batches = self.pending.take();
+        let mut responses = self.run_pipelined(&batches).await?.into_iter();
+        for batch in batches {
             let target = self.tables[batch.table].clone();
             let mut rows = WrittenRows {
                 target,
@@ -175,6 +185,7 @@ impl Replay {
                 table,
                 may_prepare,
                 settings,
+                response: responses.next().transpose()?,
                 written: &mut rows,
             };
             writer.write(&batch).await?;
@@ -183,15 +194,64 @@ impl Replay {
         Ok(written)
     }
 
+    /// Runs the statements of all batches in one round trip, and returns their results. Runs none unless each batch is
+    /// one prepared statement. After an error, the transaction has failed, and so do the following statements.
+    async fn run_pipelined(&mut self, batches: &[Batch]) -> Result<Vec<Result<Vec<TextRow>>>> {
+        self.signatures = None;
+        let is_simple = |batch: &Batch| {
+            let target = &self.tables[batch.table];
+            let may_reinsert = matches!(batch.shape, Shape::Update(_))
+                && target.columns().any(|(_, column)| column.is_always_identity);
+            target.guard.is_some()
+                && batch.settings.is_none()
+                && batch.messages.len() <= PREPARED_ROWS_MAX
+                && !may_reinsert
+        };
+        if !self.may_prepare
+            || batches.len() > PIPELINED_BATCHES_MAX
+            || !batches.iter().all(is_simple)
+        {
+            return Ok(Vec::new());
+        }
+        let changes: Vec<_> = batches.iter().map(decode).collect::<Result<_>>()?;
+        let mut statements = Vec::new();
+        for (batch, changes) in batches.iter().zip(&changes) {
+            let rows: Vec<_> = changes.iter().map(RowChange::of).collect();
+            let statement =
+                Statement::new(&self.tables[batch.table], &batch.shape, &rows, &[], true)?;
+            let Some(Statement { sql, values: Values::Parameters(parameters), .. }) = statement
+            else {
+                return Ok(Vec::new());
+            };
+            statements.push((self.session.prepare(&sql).await?, parameters));
+        }
+        let writes: Vec<_> = statements
+            .iter()
+            .map(|(statement, values)| self.session.execute(statement, values))
+            .collect();
+        let (responses, signatures) = join(join_all(writes), self.read_signatures()).await;
+        if responses.iter().all(Result::is_ok) {
+            self.signatures = Some(signatures?);
+        }
+        Ok(responses)
+    }
+
+    async fn read_signatures(&self) -> Result<Vec<String>> {
+        let names: Vec<_> = self.tables.iter().map(|target| target.table.as_str()).collect();
+        signatures(&self.session, &names).await
+    }
+
     /// Verifies the constraints that the server has not checked. All changes must have been flushed.
     ///
     /// # Errors
     /// A constraint is violated, a table has changed, or the server reports an error.
     pub async fn verify(&mut self, recent: &RecentWrites) -> Result<()> {
         // The version of the catalog rises only when DDL is decoded. By now, the locks on the tables exclude more DDL.
-        let names: Vec<_> = self.tables.iter().map(|target| target.table.as_str()).collect();
-        for (target, signature) in self.tables.iter().zip(signatures(&self.session, &names).await?)
-        {
+        let signatures = match self.signatures.take() {
+            Some(signatures) => signatures,
+            None => self.read_signatures().await?,
+        };
+        for (target, signature) in self.tables.iter().zip(signatures) {
             if recent.catalog() != self.catalog || signature != target.signature {
                 self.described.remove(&target.relation);
                 let definition = Definition::load(&self.session, &target.relation).await?;
@@ -220,6 +280,7 @@ impl Replay {
         };
         self.numbers.insert(relation.id, (relation.clone(), self.tables.len()));
         self.tables.push(target);
+        self.signatures = None;
         Ok(self.tables.len() - 1)
     }
 }
@@ -232,17 +293,15 @@ struct BatchWriter<'a> {
     table: usize,
     may_prepare: bool,
     settings: Option<&'a WriterSettings>,
+    /// The result of the batch's statement, if that has run already.
+    response: Option<Vec<TextRow>>,
     written: &'a mut WrittenRows,
 }
 
 impl BatchWriter<'_> {
     async fn write(mut self, batch: &Batch) -> Result<()> {
         let target = self.written.target.clone();
-        let changes = batch.messages.iter().map(|raw| match pgoutput::decode(raw)? {
-            Message::Change(change) => Ok(change),
-            _ => bail!("a batch contains a message that is not a change"),
-        });
-        let changes: Vec<_> = changes.collect::<Result<_>>()?;
+        let changes = decode(batch)?;
         let mut rest: VecDeque<_> = changes.iter().map(RowChange::of).collect();
         if let Some(keys) = &target.row_keys {
             for (new, row) in rest.iter().filter_map(|row| row.new.zip(keys.row(row.new?))) {
@@ -298,14 +357,18 @@ impl BatchWriter<'_> {
         let target = self.written.target.clone();
         let mut results = Vec::new();
         results.resize_with(if *shape == Shape::Insert { 0 } else { rows.len() }, || None);
-        let statement = Statement::new(&target, shape, rows, unassigned, self.may_prepare)?;
-        let Some(Statement { sql, values, width }) = statement else { return Ok(results) };
-        let returned = match &values {
-            Values::Literals(large) => {
-                let access = Access { settings: self.settings, ..target.access() };
-                self.session.query_table(access, &sql, large, width).await?
-            }
-            Values::Parameters(parameters) => self.session.query_prepared(&sql, parameters).await?,
+        let returned = match self.response.take() {
+            Some(returned) => returned,
+            None => match Statement::new(&target, shape, rows, unassigned, self.may_prepare)? {
+                Some(Statement { sql, values: Values::Literals(large), width }) => {
+                    let access = Access { settings: self.settings, ..target.access() };
+                    self.session.query_table(access, &sql, &large, width).await?
+                }
+                Some(Statement { sql, values: Values::Parameters(parameters), .. }) => {
+                    self.session.query_prepared(&sql, &parameters).await?
+                }
+                None => return Ok(results),
+            },
         };
         for result in returned {
             for check in 0..target.checks.len() {
@@ -356,4 +419,12 @@ impl BatchWriter<'_> {
             complete.iter().map(|new| RowChange { old: None, new: Some(new) }).collect();
         self.run(&Shape::Insert, &inserts).await.map(drop)
     }
+}
+
+fn decode(batch: &Batch) -> Result<Vec<Change<'_>>> {
+    let changes = batch.messages.iter().map(|raw| match pgoutput::decode(raw)? {
+        Message::Change(change) => Ok(change),
+        _ => bail!("a batch contains a message that is not a change"),
+    });
+    changes.collect()
 }

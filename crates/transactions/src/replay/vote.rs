@@ -106,14 +106,13 @@ impl VoteSession {
     /// # Errors
     /// The server reports an error. If the connection was lost, the transaction may be prepared nevertheless.
     pub(crate) async fn prepare(&mut self, gid: &Gid) -> Result<()> {
-        let vote = self.vote.take().filter(|vote| vote.is_validated);
-        let xid = vote.context("the vote has not been validated")?.versions.xid;
-        let [name, xid] = [gid.to_string(), xid.to_string()].map(|text| quote::literal(&text));
-        let sql =
-            quote::fill(include_str!("sql/prepare_vote.sql"), &[("gid", &name), ("xid", &xid)]);
-        let rows = self.replay.session.query(&sql).await?;
-        ensure!(!rows.is_empty(), "the server did not prepare transaction \"{gid}\"");
-        Ok(())
+        ensure!(
+            self.vote.take().is_some_and(|vote| vote.is_validated),
+            "the vote has not been validated"
+        );
+        let name = quote::literal(&gid.to_string());
+        let sql = quote::fill(include_str!("sql/prepare_vote.sql"), &[("gid", &name)]);
+        self.replay.session.query(&sql).await.map(drop)
     }
 
     /// Ends a vote that has not been prepared.

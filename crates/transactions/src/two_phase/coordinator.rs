@@ -1,15 +1,16 @@
 //! Coordinates the global transactions that ran on this node: collects the votes and proposes the decision.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use synapsedb_cluster::peers::CallError;
+use synapsedb_cluster::runtime::tick::lease_clock_ms;
 use synapsedb_cluster::transaction_service::{BranchActivity, CommitFailure, CommitRequest};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::job::LINK;
@@ -43,6 +44,8 @@ struct Attempt {
     /// The error for the client, if the transaction was chosen as a deadlock victim.
     victim: watch::Sender<Option<CommitFailure>>,
     changes: Mutex<Option<Arc<ChangeSet>>>,
+    /// The ID of the prepared transaction.
+    xid: OnceLock<u32>,
     /// Present while votes are being collected.
     activity: Mutex<Option<BranchActivity>>,
 }
@@ -59,6 +62,11 @@ impl Attempts {
     /// The state of the votes on a transaction, while they are being collected.
     pub(super) fn activity(&self, gid: &Gid) -> Option<BranchActivity> {
         self.get(gid)?.activity.lock().clone()
+    }
+
+    /// The ID of a prepared transaction, if its coordinator has found it.
+    pub(super) fn xid(&self, gid: &Gid) -> Option<u32> {
+        self.get(gid)?.xid.get().copied()
     }
 
     /// Makes the transaction fail with `failure`, unless it commits first.
@@ -287,13 +295,14 @@ impl Run<'_> {
         // The writer's constraint checks may have missed a released transaction. The voters must have applied it.
         drop(recent.branches.await_released().await);
         let client = recent.node.shared_sql().await?;
-        let ((mut seen, ..), is_prepared, ()) = tokio::try_join!(
+        let ((mut seen, ..), xid, ()) = tokio::try_join!(
             progress_of(&recent.node, &client),
-            server::is_prepared(&recent.node, gid),
+            server::prepared_xid(&recent.node, gid),
             recent.wait_decoded(last_commit, Duration::MAX),
         )?;
         // The server stops decoding a transaction that is rolled back, so its change set could be incomplete.
-        ensure!(is_prepared, "the prepared transaction was rolled back");
+        let xid = xid.context("the prepared transaction was rolled back")?;
+        self.attempt.xid.get_or_init(|| xid);
         seen.advance(gid.origin(), recent.spools.tails().get(gid.origin()));
         let has_orphans = recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin()));
         ensure!(!has_orphans.await?, "it has not reverted its orphans yet");
@@ -312,20 +321,20 @@ impl Run<'_> {
             Ok(found) => found,
             Err(failure) => return self.abort(failure),
         };
-        let (mut coordinator, mut effects) =
-            Coordinator::start(clock::now(), gid.clone(), participants.clone());
-        let (pid, accepted) = (self.request.pid, vec![gid.origin()]);
-        *self.attempt.activity.lock() =
-            Some(BranchActivity::Coordinating { pid, participants, accepted, refused: vec![] });
-        let (mut decisions, mut victim) = (raft.decisions(), self.attempt.victim.subscribe());
-        decisions.mark_changed();
-        let (mut ballots, mut proposal, mut reason) = (FuturesUnordered::new(), None, None);
-        let (mut period, mut tick) =
-            (Instant::now(), tokio::time::interval_at(Instant::now() + POLL, POLL));
+        let (mut coordinator, mut effects) = self.start_voting(participants);
+        let (decisions, mut victim) = (raft.decisions(), self.attempt.victim.subscribe());
+        let (mut ballots, mut proposal, mut tally) =
+            (FuturesUnordered::new(), None, Tally::default());
+        let (mut period, mut has_branch) = (Instant::now(), true);
+        let mut tick = tokio::time::interval_at(period + POLL, POLL);
+        let delay = Duration::from_millis(two_phase.rotation.lock().delay_ms());
+        let mut delayed = std::pin::pin!(sleep(delay));
         loop {
+            tally.is_survey |= coordinator.is_voting() && !coordinator.has_reserve();
             for effect in effects {
                 match effect {
                     Effect::RequestVote(node) => {
+                        two_phase.vote_requests.inc();
                         ballots.push(ask(two_phase, node, request, Some(changes), Duration::ZERO))
                     }
                     Effect::Propose(command) => {
@@ -334,38 +343,42 @@ impl Run<'_> {
                         raft.propose_decision(
                             proposal.insert(Proposal { command, condition }).clone(),
                         );
+                        tally.duration.get_or_insert(period.elapsed());
                         (*self.attempt.activity.lock(), period) = (None, Instant::now());
                     }
-                    Effect::Respond(response) => return (response, reason),
+                    Effect::Respond(response) => return tally.finish(two_phase, response),
                 }
             }
             let event = tokio::select! {
-                Some((node, ballot)) = ballots.next(), if coordinator.is_voting() => match ballot {
-                    Ok(()) => {
+                Some((node, ballot)) = ballots.next() => {
+                    if ballot.is_ok() && coordinator.is_voting() {
                         // Repeated requests keep the voter from aborting the transaction while others still vote.
                         ballots.push(ask(two_phase, node, request, None, POLL));
-                        Some(self.voted(node, Vote::Yes))
                     }
-                    Err(failure) => {
-                        reason = Some(failure::more_specific(reason, failure));
-                        Some(self.voted(node, Vote::No))
-                    }
-                },
-                Ok(()) = decisions.changed() => {
-                    let log = decisions.borrow();
-                    // The remaining voters could have sufficed, so an unavailable one is not the cause.
-                    if coordinator.is_voting() && log.status(gid) == Status::Aborted {
-                        reason = Some(failure::more_specific(reason, failure::aborted()));
-                    }
-                    effects = coordinator.step(clock::now(), Event::LogChanged(log.status(gid)));
-                    continue;
+                    Some(self.voted(node, tally.count(&coordinator, node, ballot)))
                 }
-                true = is_committed(&mut self.branch) => Some(Event::Committed),
+                // Every decision ends the branch. Waiting for the log would wake all coordinators for each entry.
+                is_committed = is_committed(&mut self.branch), if has_branch => {
+                    has_branch = false;
+                    is_committed.then_some(Event::Committed)
+                }
+                () = &mut delayed, if coordinator.has_reserve() => Some(Event::Delayed),
                 true = is_victim(&mut victim), if coordinator.is_voting() => Some(Event::Timeout),
                 _ = tick.tick() => self.tick(&coordinator, proposal.as_ref(), &mut period),
             };
-            effects = event.map(|event| coordinator.step(clock::now(), event)).unwrap_or_default();
+            effects = tally.step(&mut coordinator, decisions.borrow().status(gid), event);
         }
+    }
+
+    fn start_voting(&self, participants: Vec<Participant>) -> (Coordinator, Vec<Effect>) {
+        let (gid, preferred) =
+            (&self.request.gid, self.two_phase.rotation.lock().preferred(lease_clock_ms()));
+        let started =
+            Coordinator::start(clock::now(), gid.clone(), participants.clone(), &preferred);
+        let (pid, accepted) = (self.request.pid, vec![gid.origin()]);
+        *self.attempt.activity.lock() =
+            Some(BranchActivity::Coordinating { pid, participants, accepted, refused: vec![] });
+        started
     }
 
     /// Repeats a proposal that may have been lost. Only a decision times out here; each vote has its own timeout.
@@ -399,6 +412,65 @@ impl Run<'_> {
             if vote == Vote::Yes { accepted } else { refused }.push(node);
         }
         Event::Voted(node, vote)
+    }
+}
+
+/// What a coordinator learns in addition to the decision.
+#[derive(Default)]
+struct Tally {
+    /// The best reason for an abort.
+    reason: Option<CommitFailure>,
+    /// The voters that have accepted, including those that the decision did not need.
+    accepted: Vec<NodeId>,
+    /// Whether all voters have been asked.
+    is_survey: bool,
+    /// The time up to the first proposal.
+    duration: Option<Duration>,
+}
+
+impl Tally {
+    fn count(
+        &mut self,
+        coordinator: &Coordinator,
+        node: NodeId,
+        ballot: Result<(), CommitFailure>,
+    ) -> Vote {
+        let Err(failure) = ballot else {
+            if !self.accepted.contains(&node) {
+                self.accepted.push(node);
+            }
+            return Vote::Yes;
+        };
+        if coordinator.is_voting() {
+            self.reason = Some(failure::more_specific(self.reason.take(), failure));
+        }
+        Vote::No
+    }
+
+    /// Passes an event and the transaction's status to the state machine.
+    fn step(
+        &mut self,
+        coordinator: &mut Coordinator,
+        status: Status<'_>,
+        event: Option<Event<'_>>,
+    ) -> Vec<Effect> {
+        // The remaining voters could have sufficed, so an unavailable one is not the cause.
+        if coordinator.is_voting() && status == Status::Aborted {
+            self.reason = Some(failure::more_specific(self.reason.take(), failure::aborted()));
+        }
+        let events = event.into_iter().chain([Event::LogChanged(status)]);
+        events.flat_map(|event| coordinator.step(clock::now(), event)).collect()
+    }
+
+    fn finish(self, two_phase: &TwoPhase, response: Response) -> (Response, Option<CommitFailure>) {
+        if let (Response::Committed, Some(duration)) = (response, self.duration) {
+            let mut rotation = two_phase.rotation.lock();
+            rotation.record_duration(duration.as_micros() as u64);
+            if self.is_survey {
+                rotation.record_survey(self.accepted);
+            }
+        }
+        (response, self.reason)
     }
 }
 

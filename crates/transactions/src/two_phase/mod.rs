@@ -1,12 +1,13 @@
 //! Runs the two-phase commit protocol of [`synapsedb_core::two_phase`] (decisions 044 and 045).
 //!
 //! A router prepares a transaction and calls the [`service`]. On the transaction's origin, the [`decoder`] delivers its
-//! changes to the [`coordinator`], which asks the [`voter`] of every other member and proposes the decision. The
+//! changes to the [`coordinator`], which asks the [`voter`] of enough members and proposes the decision. The
 //! [`finisher`] commits or rolls back what Raft has decided; on a voter, an apply worker usually commits instead.
 //!
 //! A voter that has voted yes holds the transaction's locks until the transaction is committed here or aborted.
 
 mod change_set;
+mod commit_session;
 mod coordinator;
 mod decoder;
 mod failure;
@@ -22,12 +23,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_core::two_phase::VoterRotation;
 use tokio::runtime;
 use tokio::task::JoinHandle;
 
+pub use self::commit_session::CommitSession;
 pub use self::recovery::await_decided;
 pub use self::service::Service;
 use synapsedb_replica::recent::RecentWrites;
@@ -38,10 +43,12 @@ pub struct TwoPhase {
     announced: service::Announcements,
     decoder: decoder::Decoder,
     attempts: coordinator::Attempts,
+    rotation: Mutex<VoterRotation>,
     sessions: vote_sessions::VoteSessions,
     finisher: finisher::Finisher,
     recovery: recovery::Recovery,
     commit_seconds: Histogram,
+    vote_requests: Counter,
     /// Routers call from their own threads.
     runtime: runtime::Handle,
     stopped: Shutdown,
@@ -53,15 +60,20 @@ impl TwoPhase {
         let commit_seconds = Histogram::new(exponential_buckets(0.000_5, 2.0, 16));
         let help = "Time from the PREPARE of a global transaction to its commit";
         registry.register("synapsedb_transactions_commit_seconds", help, commit_seconds.clone());
+        let (vote_requests, help) =
+            (Counter::default(), "Votes that this node has requested from other nodes");
+        registry.register("synapsedb_transactions_vote_requests", help, vote_requests.clone());
         Self {
             recent,
             announced: service::Announcements::default(),
             decoder: decoder::Decoder::default(),
             attempts: coordinator::Attempts::default(),
+            rotation: Mutex::default(),
             sessions: vote_sessions::VoteSessions::default(),
             finisher: finisher::Finisher::default(),
             recovery: recovery::Recovery::default(),
             commit_seconds,
+            vote_requests,
             runtime: runtime::Handle::current(),
             stopped: Shutdown::new(),
         }

@@ -69,7 +69,7 @@ pub(super) async fn run(two_phase: &TwoPhase) {
                     }
                 }
             }
-            two_phase.sessions.close_idle();
+            two_phase.sessions.close_idle(recent);
             let is_quiet = suspects.as_ref().is_some_and(BTreeSet::is_empty);
             tick::rest(if is_quiet { SWEEP_INTERVAL } else { RECHECK_INTERVAL }).await;
         }

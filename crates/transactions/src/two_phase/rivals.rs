@@ -12,13 +12,16 @@ use super::protocol::POLL;
 
 /// The interval between checks. A backend is checked once it has been running for a whole interval.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// The interval when every backend has been running for longer than [`POLL`].
+/// The interval when every backend has been running for longer than [`POLL`], and when no rival has been found for
+/// [`CONTENTION_PERIOD`]. On a busy server most votes outlast [`INTERVAL`], and a check locks the whole lock table.
 const SLOW_INTERVAL: Duration = Duration::from_millis(25);
+const CONTENTION_PERIOD: Duration = Duration::from_secs(10);
 
 /// Checks the backends while there are any.
 pub(super) async fn run(recent: &RecentWrites) {
     let mut running: BTreeMap<Gid, Instant> = BTreeMap::new();
     let mut reported: BTreeMap<(Gid, Gid), Instant> = BTreeMap::new();
+    let mut contended_until = Instant::now();
     loop {
         let backends = recent.branches.backends();
         if backends.is_empty() {
@@ -26,6 +29,7 @@ pub(super) async fn run(recent: &RecentWrites) {
         } else if backends.values().any(|gid| running.contains_key(gid)) {
             reported.retain(|_, at| at.elapsed() < POLL);
             for wait in waits(recent, &backends).await.unwrap_or_default() {
+                contended_until = Instant::now() + CONTENTION_PERIOD;
                 reported.entry(wait).or_insert_with_key(|(waiter, rival)| {
                     recent.branches.blocked_by(waiter, rival);
                     Instant::now()
@@ -34,7 +38,8 @@ pub(super) async fn run(recent: &RecentWrites) {
         }
         let since = |gid: &Gid| running.get(gid).copied().unwrap_or_else(Instant::now);
         running = backends.into_values().map(|gid| (gid.clone(), since(&gid))).collect();
-        let is_slow = !running.is_empty() && running.values().all(|since| since.elapsed() > POLL);
+        let is_slow = Instant::now() >= contended_until
+            || !running.is_empty() && running.values().all(|since| since.elapsed() > POLL);
         tokio::time::sleep(if is_slow { SLOW_INTERVAL } else { INTERVAL }).await;
     }
 }

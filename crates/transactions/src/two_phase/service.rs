@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use synapsedb_cluster::raft::ProposeError;
@@ -34,7 +35,9 @@ pub struct Service(pub Arc<TwoPhase>);
 impl TransactionService for Service {
     fn announce(&self, origin: NodeId) -> BoxFuture<'_, Result<(), CommitFailure>> {
         let announced = self.0.announced.0.lock().get(&origin).copied();
-        if announced.is_some_and(|at| at.elapsed() < ANNOUNCEMENT_VALID) {
+        if announced.is_some_and(|at| at.elapsed() < ANNOUNCEMENT_VALID)
+            || is_ready_here(&self.0, origin)
+        {
             return Box::pin(std::future::ready(Ok(())));
         }
         let task = self.0.spawn(announce(self.0.clone(), origin));
@@ -111,19 +114,29 @@ async fn announce(two_phase: Arc<TwoPhase>, origin: NodeId) -> Result<(), Commit
     Ok(())
 }
 
-/// Gets this node ready to coordinate.
+/// Whether this node is the origin and can accept an announcement without waiting, which saves a change of threads.
+fn is_ready_here(two_phase: &TwoPhase, origin: NodeId) -> bool {
+    let node = &two_phase.recent.node;
+    origin == node.identity.node
+        && node.raft.state().level >= Level::TERMS
+        && get_ready(two_phase).now_or_never() == Some(Ok(()))
+}
+
 async fn accept(two_phase: &TwoPhase) -> Result<(), CommitFailure> {
-    let unavailable =
-        |reason: String| failure::unavailable(two_phase.recent.node.identity.node, reason);
-    let ready = async {
-        let recovered = two_phase.recovery.await_ready(&two_phase.recent).await;
-        recovered.map_err(|error| unavailable(format!("{error:#}")))?;
-        two_phase.decoder.start().await
-    };
-    let ready = timeout(two_phase.vote_timeout(), ready).await;
-    ready.unwrap_or_else(|_| {
-        Err(unavailable("it has not caught up with the cluster since its start".to_owned()))
+    timeout(two_phase.vote_timeout(), get_ready(two_phase)).await.unwrap_or_else(|_| {
+        let here = two_phase.recent.node.identity.node;
+        Err(failure::unavailable(here, "it has not caught up with the cluster since its start"))
     })
+}
+
+/// Gets this node ready to coordinate. Cancel safe.
+async fn get_ready(two_phase: &TwoPhase) -> Result<(), CommitFailure> {
+    let (recovered, here) = (
+        two_phase.recovery.await_ready(&two_phase.recent).await,
+        two_phase.recent.node.identity.node,
+    );
+    recovered.map_err(|error| failure::unavailable(here, format_args!("{error:#}")))?;
+    two_phase.decoder.start().await
 }
 
 async fn commit(two_phase: Arc<TwoPhase>, request: CommitRequest) -> Result<NodeId, CommitFailure> {

@@ -16,6 +16,8 @@ use crate::replay::VoteSession;
 const SESSIONS_MAX: usize = 24;
 /// How long an unused session stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same in an additional database, since many of those share the connections of the server.
+const ADDITIONAL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for the exit of a terminated backend.
 const EXIT_POLL: Duration = Duration::from_millis(2);
 
@@ -43,8 +45,10 @@ impl VoteSessions {
         Ok(PooledSession { pool: self, session, _permit: permit })
     }
 
-    pub(super) fn close_idle(&self) {
-        self.idle.lock().retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+    pub(super) fn close_idle(&self, recent: &RecentWrites) {
+        let timeout =
+            if recent.node.database().is_main() { IDLE_TIMEOUT } else { ADDITIONAL_IDLE_TIMEOUT };
+        self.idle.lock().retain(|(since, _)| since.elapsed() < timeout);
     }
 }
 

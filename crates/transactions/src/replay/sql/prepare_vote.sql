@@ -1,5 +1,5 @@
--- Returns a row if the vote is prepared. After an error, PREPARE TRANSACTION rolls back and reports success.
--- The view pg_prepared_xacts would take longer to plan.
-prepare transaction {gid};
-select 1 from pg_catalog.pg_prepared_xact() p
-where p.gid = {gid} and p.transaction = {xid}::pg_catalog.xid8::pg_catalog.xid
+-- Prepares the vote. In a failed transaction and outside a transaction block, PREPARE TRANSACTION would report success
+-- without preparing anything. SAVEPOINT fails in both cases, and needs no planning.
+savepoint vote;
+release vote;
+prepare transaction {gid}
