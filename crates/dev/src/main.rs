@@ -142,6 +142,8 @@ enum Measured {
     Databases(bench::databases::Options),
     /// Transactions on distributed tables, beside the same on the primary.
     Sharding(bench::sharding::Options),
+    /// A TPC-C-like workload on one primary, on three owners and on six nodes.
+    Tpcc(bench::tpcc::Options),
     /// Backups and their restore, beside `pg_basebackup`
     Backup(bench::backup::Options),
 }
@@ -239,6 +241,7 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),
+        Measured::Tpcc(options) => async_run(bench::tpcc::run(binary, options)),
         Measured::Idle(options) => async_run(bench::idle::run(binary, options)),
         Measured::Import(options) => async_run(bench::import::run(binary, options)),
         Measured::Console(options) => async_run(bench::console::run(binary, options)),

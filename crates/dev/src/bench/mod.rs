@@ -24,6 +24,7 @@ pub mod scoreboard;
 pub mod shapes;
 pub mod sharding;
 mod system;
+pub mod tpcc;
 pub mod transactions;
 mod writer;
 
