@@ -58,7 +58,7 @@ pub struct Analysis {
     pub is_cursor: bool,
     /// Whether it may define an object that the router's catalog lacks until the commit.
     pub defines_object: bool,
-    /// Whether that object may be temporary.
+    /// Whether that object may be temporary, and hide or read a table.
     pub defines_temporary: bool,
     /// The prepared statement that it executes.
     pub executed: Option<String>,
@@ -117,6 +117,7 @@ impl Analysis {
         this.is_query = is_query;
         this.defines_object = matches!(verb, "create" | "alter" | "drop" | "do");
         this.defines_temporary = (this.defines_object || verb == "select" && has("into"))
+            && (is_relevant || verb == "do" || has("view"))
             && ["temp", "temporary", "pg_temp"].iter().any(|word| mentions(&text(), word));
         Ok(this)
     }

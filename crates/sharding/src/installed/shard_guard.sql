@@ -38,8 +38,8 @@ begin
 end
 $reject$;
 
--- Whether a nested query is a branch, enforces a foreign key, or belongs to a function of this schema. `stack` is the guard's context,
--- whose second line has the start of the query. Only the parts that no translation changes are examined.
+-- Whether a nested query is a branch, enforces a foreign key, or comes from a function of this schema. `stack` is the guard's context,
+-- whose second line has the start of the query. The patterns that accept a query do not depend on lc_messages.
 create or replace function synapsedb.is_internal_read(target regclass, stack text) returns boolean language plpgsql stable parallel safe
 set search_path = pg_catalog, pg_temp as $internal$
 declare
@@ -50,7 +50,8 @@ begin
         return strpos(statement, branch) > 0 and strpos(statement, format(' from %s t where ', target)) > 0;
     end if;
     return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE|SELECT fk[.].*) ONLY ".* OPERATOR[(]'
-        or substr(stack, strpos(stack, chr(10))) ~ '(?n)^(?=.*PL/pgSQL).*synapsedb"?[.]"?[a-z0-9_]+"?[(]';
+        or statement !~ '^SQL function' and (substring(substr(stack, strpos(stack, chr(10))) from '(?n)^.{0,20}PL/pgSQL.*')
+            ~ 'synapsedb"?[.]"?[a-z0-9_]+"?[(]') is true;
 end
 $internal$;
 

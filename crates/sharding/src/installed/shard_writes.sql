@@ -150,7 +150,7 @@ $insert$;
 
 -- Fails if rows have changed since an earlier statement borrowed them, because this statement could skip their copies.
 create or replace function synapsedb.require_current_copies(target regclass, keys text[], rows text[]) returns void
-language plpgsql set search_path = pg_catalog, pg_temp as $current$
+language plpgsql set search_path = pg_catalog, pg_temp set synapsedb.permit = '{"depth": "any"}' as $current$
 begin
     if (select n > 0 from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
         format('select from unnest(%L::text[], %L::text[]) k (k, r) where k.r::%s::text <> (select row(t.*)::text from %3$s t where %4$s)',
