@@ -4,12 +4,26 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::DatabaseCommand;
 
 use crate::replication_service::ReplicationService;
 use crate::transaction_service::TransactionService;
+
+/// Whether a client may run statements in a database other than the main database.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Admission {
+    /// Its commits wait for their durability class.
+    Replicated,
+    /// It is not meant to be replicated.
+    Local,
+    /// Its replication has not been set up, for this reason. Its commits would not wait for other nodes.
+    Unreplicated(String),
+    /// Its replication cannot be resumed because of this limit.
+    Full(String),
+}
 
 /// The additional databases. The methods may be called from any thread and any executor.
 pub trait DatabaseService: Send + Sync {
@@ -18,6 +32,9 @@ pub trait DatabaseService: Send + Sync {
 
     /// Whether the database is known not to be replicated.
     fn is_local(&self, name: &str) -> bool;
+
+    /// Waits for a limited time until a new or suspended database on `node` is replicated.
+    fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission>;
 
     /// Closes the agent's sessions on `node` that would make PostgreSQL reject a command of `role`.
     fn prepare(
@@ -36,11 +53,11 @@ pub trait AdditionalDatabase: ReplicationService {
     /// Its identifier.
     fn id(&self) -> DatabaseId;
 
-    /// Records that a client may write. Returns whether the client should wait for [`Self::resume`] first.
+    /// Records that a client may write. Returns whether the client should wait for [`DatabaseService::admit`] first.
     fn note_use(&self) -> bool;
 
-    /// Waits for a limited time until its replication runs.
-    fn resume(&self) -> BoxFuture<'_, ()>;
+    /// Waits for a limited time until this node has its initial contents, before which it refuses logins.
+    fn await_contents(&self) -> BoxFuture<'_, ()>;
 
     /// Resumes its replication, and returns its coordinator of global transactions.
     fn transactions(&self) -> BoxFuture<'_, Option<Arc<dyn TransactionService>>>;

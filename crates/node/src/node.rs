@@ -152,7 +152,7 @@ fn database_components(
         let (service, transactions) = (Arc::new(replication.clone()), replication.transactions());
         components.add(synapsedb_transactions::new(
             cluster,
-            postgres,
+            replication.this_node(),
             transactions,
             service.clone(),
         ));

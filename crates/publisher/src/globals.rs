@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_pg::client::Client;
-use synapsedb_replica::queries;
 use synapsedb_replica::server_errors::unless_refused;
 use synapsedb_replica::this_node::timing::{SCAN_INTERVAL_MIN, pause_after};
-use synapsedb_replica::this_node::{ThisNode, tablespace};
+use synapsedb_replica::this_node::{POLL_TIMEOUT, ThisNode, tablespace};
 use tokio_postgres::Row;
 
 /// The retry interval after a failure.
@@ -28,10 +27,8 @@ const SETTLE: &str =
 /// # Errors
 /// The server cannot be reached.
 pub async fn run(node: &ThisNode) -> Result<()> {
-    let client = node.sql("globals").await?;
-    client.batch_execute(queries::PROBE_SESSION).await?;
     // The session yields to a user's open transaction that has changed a role.
-    client.batch_execute("set lock_timeout = '50ms'").await?;
+    let client = node.sql_with("globals", &[POLL_TIMEOUT, ("lock_timeout", "50ms")]).await?;
     let (mut known, mut owners) = (String::new(), String::new());
     let mut failed: BTreeMap<String, String> = BTreeMap::new();
     let (mut tried, mut objects_due) = (Instant::now(), Instant::now());

@@ -30,7 +30,7 @@ const SERVICE: &str = "replication.guard";
 /// How long a peer may take to respond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before the peers that have not responded are queried again.
+/// The longest pause before the peers that have not responded are queried again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// This node must not publish, because its data does not match what the cluster has received. The agent exits with this
@@ -137,7 +137,7 @@ pub async fn pass(
     from: Lsn,
     stop: &Shutdown,
 ) -> Result<bool> {
-    let mut answers = BTreeMap::new();
+    let (mut answers, started) = (BTreeMap::new(), std::time::Instant::now());
     loop {
         ask(recent, &mut answers).await;
         let own = own(recent, spooled, slot_lsn).await?;
@@ -161,7 +161,7 @@ pub async fn pass(
         }
         tokio::select! {
             () = stop.cancelled() => return Ok(false),
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep((started.elapsed() / 10).clamp(PAUSE / 10, PAUSE)) => {}
         }
     }
 }

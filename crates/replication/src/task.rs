@@ -449,7 +449,7 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
 }
 
 async fn progress(recent: &RecentWrites) -> Result<()> {
-    let client = recent.node.sql("progress").await?;
+    let client = recent.node.monitor_sql("progress", &[]).await?;
     // The node must know its gaps before it reports that it is ready.
     synapsedb_replica::this_node::gaps::load(&recent.node).await?;
     let mut trimmed = Instant::now();

@@ -421,7 +421,10 @@ impl Thread {
         let idle_max = Duration::from_millis(servers.config().server_idle_timeout_ms);
         self.sweeps.set((self.sweeps.get() + 1) % SWEEPS_OF_PERIOD);
         for account in servers.accounts() {
-            let idle_max = if account.clients.get() == 0 { CLIENTLESS_MAX } else { idle_max };
+            let is_unused = account.clients.get() == 0
+                || !idle_max.is_zero()
+                    && self.worker().routes.cluster.is_suspended(&account.database);
+            let idle_max = if is_unused { CLIENTLESS_MAX } else { idle_max };
             let least = connections_min(servers, &account);
             for pool in account.pools() {
                 pool.sweep(idle_max, least);

@@ -47,7 +47,12 @@ pub(crate) async fn load(agent: &Agent) -> Result<Arc<CatalogText>> {
     let own = [(agent.node, ddl.get(agent.node))].into_iter().collect();
     agent.replication.wait_for_position(agent.node, own, ATTEMPT).await?;
     let sql = format!(include_str!("sql/catalog.sql"), definitions = DEFINITIONS_SQL);
-    let rows = agent.replication.shared_sql().await?.query(&sql, &[]).await?;
+    let client = agent.replication.shared_sql().await?;
+    // Planning the query is expensive even if it returns no row.
+    let mut rows = client.query_again("select from synapsedb.distribution limit 1", &[]).await?;
+    if !rows.is_empty() {
+        rows = client.query(&sql, &[]).await?;
+    }
     let (json, mut digest) =
         (rows.first().map(|row| row.get::<_, String>(0)), DefaultHasher::new());
     json.hash(&mut digest);

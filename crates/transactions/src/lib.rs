@@ -22,9 +22,9 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::postgres;
 use synapsedb_cluster::replication_service::ReplicationService;
 use synapsedb_cluster::transaction_service::TransactionService;
+use synapsedb_replica::this_node::ThisNode;
 
 use member::Member;
 use monitor::Monitor;
@@ -33,11 +33,11 @@ use server::Server;
 /// Creates the component. Its work grows with the number of transactions, so it belongs on the data runtime.
 pub fn new(
     cluster: &ClusterHandles,
-    postgres: &postgres::Handle,
+    node: Arc<ThisNode>,
     transactions: Arc<dyn TransactionService>,
     replication: Arc<dyn ReplicationService>,
 ) -> Component<()> {
-    let server = Server::new(postgres.local(), cluster.identity.node, cluster.raft.database());
+    let server = Server::new(node);
     let member = Arc::new(Member { cluster: cluster.clone(), server, transactions, replication });
     member::serve(&member);
     let mut metrics = Registry::default();

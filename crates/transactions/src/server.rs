@@ -3,22 +3,18 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use synapsedb_cluster::postgres::{FLUSH_WAL, settings};
+use synapsedb_cluster::postgres::FLUSH_WAL;
 use synapsedb_core::database::DatabaseId;
-use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::{Config, Result, quote};
+use synapsedb_replica::this_node::{POLL_TIMEOUT, ThisNode};
 use tokio::sync::Mutex;
-
-/// The shared session waits neither for other nodes nor indefinitely for a lock.
-const SETTINGS: [(&str, &str); 2] = [("synchronous_commit", "local"), ("statement_timeout", "10s")];
 
 /// This node's server.
 pub(crate) struct Server {
     config: Config,
-    node: NodeId,
-    database: DatabaseId,
+    node: Arc<ThisNode>,
     session: Mutex<Option<Arc<Client>>>,
 }
 
@@ -41,11 +37,10 @@ impl Prepared {
 }
 
 impl Server {
-    pub(crate) fn new(config: Config, node: NodeId, database: DatabaseId) -> Self {
+    pub(crate) fn new(node: Arc<ThisNode>) -> Self {
         Self {
-            config: config.named("synapsedb transactions"),
+            config: node.postgres.local().named("synapsedb transactions"),
             node,
-            database,
             session: Mutex::default(),
         }
     }
@@ -61,14 +56,14 @@ impl Server {
             is_global: row.get::<_, &str>(2) == self.config.database
                 && Gid::of_prepared(
                     row.get(0),
-                    self.node,
+                    self.node.identity.node,
                     row.get::<_, &str>(1) == self.config.user,
                 )
                 .is_some(),
         });
         let is_foreign = |one: &Prepared| {
             one.database != self.config.database
-                && (!self.database.is_main()
+                && (!self.node.database().is_main()
                     || one.gid.parse().is_ok_and(|gid| !DatabaseId::of_gid(&gid).is_main()))
         };
         Ok(prepared.filter(|one| !is_foreign(one)).collect())
@@ -120,7 +115,7 @@ impl Server {
         if let Some(open) = session.as_ref().filter(|client| !client.is_closed()) {
             return Ok(open.clone());
         }
-        let opened = client::connect(&settings::with(&self.config, &SETTINGS)).await?;
-        Ok(session.insert(Arc::new(opened)).clone())
+        let opened = self.node.monitor_sql("transactions", &[POLL_TIMEOUT]).await?;
+        Ok(session.insert(opened).clone())
     }
 }

@@ -174,12 +174,18 @@ pub(super) fn write_settings(
 
 /// The `max_prepared_transactions` that the configuration gives the server.
 pub(super) fn prepared_transactions(config: &Config) -> u32 {
-    let given = |name: &str| config.settings.get(name).and_then(|value| value.parse::<u32>().ok());
-    given("max_prepared_transactions").unwrap_or_else(|| {
-        let connections = given("max_connections").unwrap_or(config.max_connections);
-        let default = connections.saturating_mul(PREPARED_PER_CONNECTION);
+    given_number(config, "max_prepared_transactions").unwrap_or_else(|| {
+        let default = connections(config).saturating_mul(PREPARED_PER_CONNECTION);
         default.max(config.prepared_transactions_min).min(PREPARED_MAX)
     })
+}
+
+fn connections(config: &Config) -> u32 {
+    given_number(config, "max_connections").unwrap_or(config.max_connections)
+}
+
+fn given_number(config: &Config, name: &str) -> Option<u32> {
+    config.settings.get(name)?.parse().ok()
 }
 
 /// The settings: defaults first, then the user's, then those on which replication rests.
@@ -189,7 +195,9 @@ fn conf(config: &Config, major: u32) -> String {
         ("max_connections", number(u64::from(config.max_connections))),
         ("shared_buffers", format!("{}MB", config.shared_buffers_mb)),
         ("max_replication_slots", number(SLOTS)),
-        ("max_wal_senders", number(32)),
+        ("max_wal_senders", number(u64::from(connections(config) / 6).clamp(32, SLOTS))),
+        // Clients must not take the connections that the agent needs for a takeover or after a restart.
+        ("superuser_reserved_connections", number(u64::from(connections(config) / 16).max(3))),
         ("max_prepared_transactions", number(u64::from(prepared_transactions(config)))),
         ("wal_sender_timeout", "60s".to_owned()),
         // The sessions of a host that is lost would stay for two hours.

@@ -164,7 +164,7 @@ impl Default for Config {
             log_file: PathBuf::new(),
             os_user: "postgres".to_owned(),
             cluster_name: "synapsedb".to_owned(),
-            max_connections: 200,
+            max_connections: 400,
             shared_buffers_mb: 128,
             settings: std::collections::BTreeMap::new(),
             hba: Vec::new(),

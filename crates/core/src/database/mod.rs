@@ -1,5 +1,6 @@
 //! The rules for *additional databases*: the replicated databases other than the cluster's main database.
 
+pub mod capacity;
 pub mod commits;
 pub mod reconcile;
 mod registry;

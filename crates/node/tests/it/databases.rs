@@ -44,6 +44,16 @@ fn psql(server: &Server, sql: &str) {
     run("psql", server, &["-Xc", sql]);
 }
 
+/// The error of a statement, with its SQLSTATE.
+fn failure(server: &Server, sql: &str) -> String {
+    let output = Command::new(programs(None).unwrap().join("psql"))
+        .env("PGPASSWORD", &server.password)
+        .args(["-d", &server.url(), "-vVERBOSITY=verbose", "-Xc", sql])
+        .output()
+        .unwrap();
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
 /// Creates the database `shop` with 100 items.
 pub async fn create_shop(cluster: &Cluster) {
     psql(&cluster.write_endpoint(), "create database shop");
@@ -255,6 +265,104 @@ async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
     assert_eq!(idle.value(next).await, "2");
     assert_replicates(&cluster, "busy", 102).await;
     assert_replicates(&cluster, "idle", 102).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn creation_ignores_open_transactions_and_precedes_all_statements() {
+    let cluster = cluster().await;
+    let (first, write) = (cluster.node(1), router(&cluster, 2));
+    let mut open = Vec::new();
+    for node in cluster.nodes() {
+        let session = node.server().session().await;
+        session.rows("begin; create temporary table draft as select 1").await.unwrap();
+        open.push(session);
+    }
+    psql(&write, "create database shop");
+    for node in cluster.nodes() {
+        assert_eq!(node.server().in_database("shop").rows(NAMES).await, ["shop"]);
+    }
+    psql(&write.in_database("shop"), SHOP);
+    all_show(&cluster, "shop", ITEMS, &["100"]).await;
+    for session in open {
+        session.rows("commit").await.unwrap();
+    }
+    await_state(first, "shop", "suspended").await;
+    assert_replicates(&cluster, "shop", 100).await;
+
+    // The adoption fails, so a commit would be acknowledged although only one node has the database.
+    let (blocker, stuck) =
+        (first.agent_server().session().await, first.server().in_database("stuck"));
+    blocker.rows("begin; lock table synapsedb.database").await.unwrap();
+    first.sql("create database stuck").await;
+    stuck.sql("create schema synapsedb; create table public.t (n int)").await;
+    blocker.rows("commit").await.unwrap();
+    for node in [1, 2] {
+        let error = failure(
+            &router(&cluster, node).in_database("stuck"),
+            "insert into public.t values (1)",
+        );
+        assert!(error.contains("57P03") && error.contains("is reserved"), "{error}");
+    }
+    stuck.sql("drop schema synapsedb").await;
+    all_show(&cluster, "stuck", "table public.t", &[]).await;
+    psql(&write.in_database("stuck"), "insert into public.t values (2)");
+    all_show(&cluster, "stuck", "table public.t", &["2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn active_databases_stay_within_their_share_of_connections() {
+    let cluster = failover::cluster(|node| {
+        node.configure("postgres.max_connections", 63);
+        failover::tolerate_silence(node);
+    })
+    .await;
+    fill_with_tenants(&cluster, 4, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the whole machine for several minutes"]
+async fn default_settings_allow_100_databases_of_which_25_are_active() {
+    fill_with_tenants(&failover::cluster(|_| {}).await, 100, 25).await;
+}
+
+/// Creates `count` databases, and writes to `active_max` of them concurrently.
+async fn fill_with_tenants(cluster: &Cluster, count: usize, active_max: usize) {
+    let (first, write) = (cluster.node(1), router(cluster, 2));
+    let names: Vec<_> = (0..count).map(|number| format!("tenant_{number}")).collect();
+    let (idle, active) = names.split_at(count - active_max);
+    let mut writers = Vec::new();
+    for name in &names {
+        psql(&write, &format!("create database {name}"));
+        psql(&write.in_database(name), "create table t (n int primary key)");
+        if active.contains(name) {
+            let session = write.in_database(name).session().await;
+            session.rows("begin; insert into t values (1)").await.unwrap();
+            writers.push(session);
+        }
+    }
+    let within_budget = "select count(*), max(n) <= 8 from (select count(*) n from pg_stat_activity \
+        where datname ~ '^tenant' and usename = current_user and backend_type = 'client backend' group by datname) s";
+    for node in cluster.nodes() {
+        eventually("only the active databases have connections", NOTICED, async || {
+            node.agent_server().shows(within_budget, &[&format!("{active_max}|t")]).await
+        })
+        .await;
+    }
+    let error = failure(&write.in_database(&idle[0]), "insert into t values (1)");
+    let limit = format!("which allows {active_max} active databases");
+    assert!(
+        ["53400", "max_connections", &limit].iter().all(|text| error.contains(text)),
+        "{error}"
+    );
+    psql(&write, "create table unaffected as select 1");
+    for session in writers {
+        session.rows("commit").await.unwrap();
+    }
+    psql(&write.in_database(&idle[0]), "insert into t values (1)");
+    for name in active.iter().chain(&idle[..1]) {
+        all_show(cluster, name, "table t", &["1"]).await;
+    }
+    assert_eq!(write.value("show port").await, first.server().value("show port").await);
 }
 
 async fn suspended_slot_follows_the_wal(node: &Node) {

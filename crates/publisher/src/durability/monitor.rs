@@ -12,7 +12,7 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
-use synapsedb_replica::this_node::timing;
+use synapsedb_replica::this_node::{POLL_TIMEOUT, timing};
 
 use super::api::DurabilityBody;
 use super::{Durability, HURRY_MS, settings};
@@ -54,7 +54,7 @@ pub async fn run(durability: Arc<Durability>, stop: Shutdown) -> Result<()> {
 /// The database session and state of the durability monitor.
 struct Monitor<'a> {
     durability: &'a Durability,
-    client: Client,
+    client: Arc<Client>,
     /// Since when waiting commits have blocked an apply worker.
     blocking_since: Option<Instant>,
     candidate: Option<Candidate>,
@@ -77,8 +77,9 @@ impl<'a> Monitor<'a> {
         while !durability.node.activity.is_publishing() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let client = durability.node.sql("durability").await?;
-        client.batch_execute(include_str!("sql/durability_session.sql")).await?;
+        // The monitor writes nothing that needs to be durable.
+        let session = [POLL_TIMEOUT, ("synchronous_commit", "off")];
+        let client = durability.node.monitor_sql("durability", &session).await?;
         backoff.succeeded();
         let (blocking_since, candidate, written) = (None, None, None);
         let mut monitor = Self { durability, client, blocking_since, candidate, written };

@@ -7,7 +7,6 @@ pub const DURABLE_PROGRESS: &str = include_str!("durable_progress.sql");
 pub const INHERITED: &str = include_str!("inherited.sql");
 pub const KEYLESS_INDEXES: &str = include_str!("keyless_indexes.sql");
 pub const ORIGINS: &str = include_str!("origins.sql");
-pub const PROBE_SESSION: &str = include_str!("probe_session.sql");
 pub const PUT_ORIGIN: &str = include_str!("put_origin.sql");
 pub const TABLE_FOREIGN_KEYS: &str = include_str!("table_foreign_keys.sql");
 pub const TABLE_KEYS: &str = include_str!("table_keys.sql");

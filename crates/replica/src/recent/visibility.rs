@@ -6,6 +6,7 @@
 //! commit does.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -29,7 +30,7 @@ pub struct OwnCommits {
     recent: Mutex<VecDeque<(Lsn, u32)>>,
     /// Locked for one query at a time, never for a wait: the publisher uses it too, and a synchronous commit becomes
     /// visible only when the publisher has confirmed it.
-    session: tokio::sync::Mutex<Option<Client>>,
+    session: tokio::sync::Mutex<Option<Arc<Client>>>,
 }
 
 impl OwnCommits {
@@ -87,7 +88,7 @@ impl OwnCommits {
         }
         let client = match &mut *session {
             Some(client) if !client.is_closed() => client,
-            closed => closed.insert(node.sql("visible").await?),
+            closed => closed.insert(node.snapshot_sql().await?),
         };
         let looked_at: Vec<(Lsn, u32)> =
             self.recent.lock().iter().take(LOOK_MAX).copied().collect();

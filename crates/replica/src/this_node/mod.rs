@@ -39,6 +39,9 @@ use metrics::Metrics;
 use origin::origin_name;
 use progress::AppliedPositions;
 
+/// The setting that limits the waits of a polling session.
+pub const POLL_TIMEOUT: (&str, &str) = ("statement_timeout", "10s");
+
 /// The state of the local node that all replication tasks share.
 pub struct ThisNode {
     /// The section `[replication]` of the configuration.
@@ -84,7 +87,7 @@ pub struct ThisNode {
     /// The latest epoch for which this member has had a valid permit.
     pub taken_over: AtomicU64,
     /// See [`ThisNode::shared_sql`].
-    pub shared_session: tokio::sync::Mutex<Option<Arc<client::Client>>>,
+    pub shared_session: scope::SharedSession,
 }
 
 impl ThisNode {
@@ -169,10 +172,42 @@ impl ThisNode {
     /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much
     /// as a hundred of them, and an agent that starts has dozens.
     pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
-        let mut session = self.shared_session.lock().await;
-        match session.as_ref().filter(|client| !client.is_closed()) {
-            Some(client) => Ok(client.clone()),
-            None => Ok(session.insert(Arc::new(self.sql("shared").await?)).clone()),
+        reuse(&self.shared_session, self.sql("shared")).await
+    }
+
+    /// A session for a task that polls the server or the internal tables, and neither sets anything nor opens a
+    /// transaction. In an additional database, all these tasks share one session, to which `settings` do not apply.
+    pub async fn monitor_sql(
+        &self,
+        purpose: &str,
+        settings: &[(&str, &str)],
+    ) -> synapsedb_pg::Result<Arc<client::Client>> {
+        if self.database().is_main() {
+            return Ok(Arc::new(self.sql_with(purpose, settings).await?));
         }
+        reuse(&self.scope.monitor_session, self.sql_with("monitor", &[POLL_TIMEOUT])).await
+    }
+
+    /// A session for reading the server's snapshot. The additional databases share one.
+    pub(crate) async fn snapshot_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
+        let Some(main) = &self.scope.main_config else {
+            return Ok(Arc::new(self.sql("visible").await?));
+        };
+        reuse(
+            &self.scope.server.snapshot_session,
+            client::connect(&main.named("synapsedb visible")),
+        )
+        .await
+    }
+}
+
+async fn reuse(
+    session: &scope::SharedSession,
+    open: impl Future<Output = synapsedb_pg::Result<client::Client>>,
+) -> synapsedb_pg::Result<Arc<client::Client>> {
+    let mut session = session.lock().await;
+    match session.as_ref().filter(|client| !client.is_closed()) {
+        Some(client) => Ok(client.clone()),
+        None => Ok(session.insert(Arc::new(Box::pin(open).await?)).clone()),
     }
 }

@@ -11,7 +11,11 @@ use synapsedb_core::database::DatabaseId;
 use synapsedb_core::database::commits::{CommitLedger, Positions};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::client::Client;
 use tokio::sync::Notify;
+
+/// A session that several tasks use, once it has been opened.
+pub type SharedSession = tokio::sync::Mutex<Option<Arc<Client>>>;
 
 /// The subdirectory of the spool directory with one directory for each additional database.
 pub(crate) const DATABASES_DIR: &str = "databases";
@@ -30,6 +34,8 @@ pub struct SharedServer {
     pub(crate) awaited: AtomicU64,
     /// Whether an additional database has orphans or has lost its slot, so that the node must not serve clients.
     pub is_unfit: AtomicBool,
+    /// The session in which all additional databases check the visibility of their commits.
+    pub(super) snapshot_session: SharedSession,
     /// The [`RESTORED`] directories of all databases. Each is removed once its transactions are applied.
     restored: Mutex<Vec<PathBuf>>,
 }
@@ -60,6 +66,10 @@ pub struct Scope {
     pub oid: u32,
     /// The state that it shares with the server's other databases.
     pub server: Arc<SharedServer>,
+    /// In an additional database, how the agent connects to the main database.
+    pub main_config: Option<synapsedb_pg::Config>,
+    /// The session that the monitoring tasks of an additional database share.
+    pub monitor_session: SharedSession,
     /// Only the stream of the main database carries roles.
     pub roles: Option<RoleBarrier>,
     /// No probes are written, so that the streams can come to rest before a suspension.

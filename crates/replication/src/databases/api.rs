@@ -19,7 +19,7 @@ use utoipa::{OpenApi, ToSchema};
 
 use super::handle::Handle;
 use super::instances::{Manager, WAIT_MAX};
-use super::{commands, steps};
+use super::{admission, commands, steps};
 
 /// The databases of one node.
 #[derive(Serialize, ToSchema)]
@@ -72,7 +72,7 @@ pub(super) async fn routes_of(handle: Handle, name: String) -> Result<Router> {
     let database = handle
         .find(&name)
         .with_context(|| format!("database \"{name}\" does not exist or is not replicated"))?;
-    database.resume().await;
+    admission::await_ready(&handle.0, &handle.0.entry(database.id())).await;
     let (instance, _in_use) = handle.0.open(database.id()).await?;
     Ok(instance
         .surface

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use synapsedb_cluster::gossip::{Facts, MemberState};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::database::DatabaseId;
@@ -21,9 +23,10 @@ use super::instances::{Manager, POLL, WAIT_MAX};
 
 const SERVICE: &str = "databases.command";
 /// How long a statement waits for a node to create, rename or drop the database.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it waits for the contents to be published, and again for them to be applied.
 const CONTENTS_TIMEOUT: Duration = Duration::from_secs(300);
+const CALL_TIMEOUT: Duration = TIMEOUT.saturating_add(CONTENTS_TIMEOUT).saturating_mul(2);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
@@ -47,14 +50,32 @@ pub(super) async fn call(manager: &Manager, node: NodeId, request: Request) -> R
     if node == manager.here() {
         return respond(manager, request).await;
     }
-    manager.cluster.peers.call_json(node, SERVICE, &request, 2 * (TIMEOUT + CONTENTS_TIMEOUT)).await
+    let result = manager.cluster.peers.call_json(node, SERVICE, &request, CALL_TIMEOUT).await;
+    match (&result, request) {
+        // The statement must not return early because of a lost connection. A hold that remains expires.
+        (Err(error), Request::Complete { names, .. }) if is_connection_failure(error) => {
+            let request = Request::Complete { names, held: None };
+            await_running_peer(manager, node, &request).await.unwrap_or(result)
+        }
+        _ => result,
+    }
+}
+
+fn is_connection_failure(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(CallError::Unreachable { .. } | CallError::Disconnected { .. })
+    )
 }
 
 async fn respond(manager: &Manager, request: Request) -> Result<()> {
     match request {
         Request::Hold { role, name, is_template } => hold(manager, &role, &name, is_template).await,
         Request::CheckSequences(id) => match manager.entry(id).instance() {
-            Some(instance) => instance.replication.parts.sequences.check_now().await,
+            Some(instance) => {
+                manager.entry(id).forget_use();
+                instance.replication.parts.sequences.check_now().await
+            }
             None => Ok(()),
         },
         Request::Complete { names, held } => {
@@ -74,19 +95,24 @@ async fn respond(manager: &Manager, request: Request) -> Result<()> {
             await_agreement(manager, &name, |state| state.databases.find(&name) == id).await?;
             let Some(id) = id else { return Ok(()) };
             manager.reach(manager.here(), &[(id, target)].into(), CONTENTS_TIMEOUT).await?;
-            let client = client::connect(&manager.database(id, &name).config).await?;
-            client
-                .batch_execute(
-                    "set lock_timeout = '5s'; select synapsedb.settle_globals(false, true)",
-                )
-                .await?;
-            let is_quarantined: bool = client
-                .query_one("select exists (select from synapsedb.quarantine)", &[])
-                .await?
-                .get(0);
-            ensure!(!is_quarantined, "changes are in quarantine");
-            Ok(())
+            timeout(TIMEOUT, await_contents(manager, id)).await.context(
+                "could not apply the owner, privileges and connection limit of the database",
+            )?
         }
+    }
+}
+
+/// Waits until the initial contents are visible here, and replaces the connection limit that has kept clients out.
+/// The position of a replication origin advances before its transaction becomes visible.
+pub(super) async fn await_contents(manager: &Manager, id: DatabaseId) -> Result<()> {
+    let client = client::connect(&manager.database(id, &manager.name_of(id)).config).await?;
+    loop {
+        let row = client.query_one_again(include_str!("sql/open_database.sql"), &[]).await?;
+        ensure!(!row.get::<_, bool>(1), "changes are in quarantine");
+        if row.get(0) {
+            return Ok(());
+        }
+        sleep(2 * POLL).await;
     }
 }
 
@@ -125,6 +151,7 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
         }
         manager.catch_up(Some(id), TIMEOUT).await?;
     }
+    entry.forget_use();
     entry.state.lock().holds.push(Instant::now());
     manager.fresh_survey(TIMEOUT).await?;
     while entry.instance().is_some() || entry.state.lock().is_changing {
@@ -162,17 +189,30 @@ async fn complete(manager: &Manager, name: String) -> Result<()> {
         None => {}
     }
     let request = Request::Await { name, id, target };
-    for node in manager.running_peers() {
-        let mut call = std::pin::pin!(await_peer(manager, node, &request));
-        // A node that fails meanwhile catches up when it returns.
-        while manager.node().is_up(node) {
-            if let Ok(result) = timeout(10 * POLL, &mut call).await {
-                result?;
-                break;
-            }
+    let nodes = manager.node().other_members().into_keys();
+    let calls: Vec<_> = nodes.map(|node| await_running_peer(manager, node, &request)).collect();
+    join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// Returns `None` if the node has failed; it catches up later. A node that is only suspected may still serve clients.
+async fn await_running_peer(
+    manager: &Manager,
+    node: NodeId,
+    request: &Request,
+) -> Option<Result<()>> {
+    let may_run = || {
+        manager.cluster.gossip.view().members.get(&node).is_some_and(|member| {
+            matches!(member.state, MemberState::Alive | MemberState::Suspect)
+                && member.facts.as_ref().is_some_and(Facts::server_is_up)
+        })
+    };
+    let mut call = std::pin::pin!(await_peer(manager, node, request));
+    while may_run() {
+        if let Ok(result) = timeout(10 * POLL, &mut call).await {
+            return Some(result);
         }
     }
-    Ok(())
+    None
 }
 
 /// Sends the request again after a connection failure, because the node may still be running.
@@ -182,8 +222,8 @@ async fn await_peer(manager: &Manager, node: NodeId, request: &Request) -> Resul
         let call = manager.cluster.peers.call_json::<()>(node, SERVICE, request, CONTENTS_TIMEOUT);
         let Err(error) = call.await else { return Ok(()) };
         match error.downcast_ref() {
-            Some(CallError::Unreachable { .. } | CallError::Disconnected { .. })
-                if first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT =>
+            _ if is_connection_failure(&error)
+                && first_failure.get_or_insert_with(Instant::now).elapsed() < TIMEOUT =>
             {
                 sleep(10 * POLL).await;
             }
@@ -206,7 +246,7 @@ async fn await_published(manager: &Manager, id: DatabaseId) -> Result<Lsn> {
 }
 
 /// Waits until the cluster state `is_current`, and this node agrees with it about a name. Returns that database.
-async fn await_agreement(
+pub(super) async fn await_agreement(
     manager: &Manager,
     name: &str,
     is_current: impl Fn(&ClusterState) -> bool,
@@ -234,10 +274,7 @@ async fn await_agreement(
         if let Some(problem) = pending.and_then(|id| manager.entry(id).problem()) {
             bail!(problem);
         }
-        ensure!(
-            started.elapsed() < TIMEOUT,
-            "the database is still being copied, or its slot waits for a long transaction"
-        );
+        ensure!(started.elapsed() < TIMEOUT, "the database is still being copied");
         sleep(POLL).await;
         survey = manager.last_survey();
     }

@@ -22,6 +22,8 @@ use crate::lifecycle::catalog::ServerDatabase;
 
 /// Writers wait during a dump, and one of them could hold a lock that the dump needs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(600);
+const PRE_DATA: &str = "--section=pre-data";
+const POST_DATA: &str = "--section=post-data";
 
 /// Copies the database. The stream starts with this transaction, because the spool skips all earlier commits.
 pub(super) async fn publish(
@@ -35,14 +37,16 @@ pub(super) async fn publish(
         .await?
         .get::<_, &str>(0)
         .parse()?;
+    let is_empty: bool = client.query_one(include_str!("sql/is_empty.sql"), &[]).await?.get(0);
     let (before, after) = match manager.node().postgres.binaries() {
-        Ok(binaries) => tokio::try_join!(
-            dump(&binaries, database, "pre-data"),
-            dump(&binaries, database, "post-data")
-        )?,
-        Err(_) if client.query_one(include_str!("sql/is_empty.sql"), &[]).await?.get(0) => {
-            (Vec::new(), Vec::new())
+        Ok(binaries) if is_empty => {
+            (dump(&binaries, database, &[PRE_DATA, POST_DATA]).await?, Vec::new())
         }
+        Ok(binaries) => tokio::try_join!(
+            dump(&binaries, database, &[PRE_DATA]),
+            dump(&binaries, database, &[POST_DATA])
+        )?,
+        Err(_) if is_empty => (Vec::new(), Vec::new()),
         Err(error) => return Err(error.context("could not find pg_dump")),
     };
     let mut copy =
@@ -148,15 +152,11 @@ fn unquote(text: &str) -> String {
 async fn dump(
     binaries: &postgres::Binaries,
     database: &ServerDatabase,
-    section: &str,
+    sections: &[&str],
 ) -> Result<Vec<ScriptStatement>> {
     let mut command = database.config.command(&binaries.program("pg_dump"));
-    command.args(["--encoding=UTF8", "--use-set-session-authorization"]).args([
-        "--no-subscriptions",
-        "--no-blobs",
-        "--section",
-        section,
-    ]);
+    command.args(["--encoding=UTF8", "--use-set-session-authorization"]);
+    command.args(["--no-subscriptions", "--no-blobs"]).args(sections);
     let output = timeout(DUMP_TIMEOUT, command.output())
         .await
         .context("pg_dump timed out")?

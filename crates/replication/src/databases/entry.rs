@@ -75,6 +75,8 @@ pub(super) struct EntryState {
     users: usize,
     /// When each of the commands began that need the agent's sessions closed.
     pub(super) holds: Vec<Instant>,
+    /// The options of a database that another node is about to register.
+    pub(super) announced: Option<String>,
     /// Whether an operation of the agent is in progress.
     pub(super) is_changing: bool,
     /// Whether this process has installed the internal schema.
@@ -88,6 +90,8 @@ pub(super) struct EntryState {
     pub(super) orphans_checked: Lsn,
     /// The number of consecutive failures, and the last error.
     pub(super) failure: Option<(u32, String)>,
+    /// Whether that error is a limit on active databases, which is irrelevant once the database has no work.
+    pub(super) lacks_room: bool,
     /// The warnings of the last instance.
     pub(super) warnings: Vec<String>,
 }
@@ -108,6 +112,11 @@ impl Entry {
 
     pub(super) fn touch(&self) {
         self.state.lock().used = Some(Instant::now());
+    }
+
+    /// Lets a template be suspended early, because each further copy would stop and restart its replication.
+    pub(super) fn forget_use(&self) {
+        self.state.lock().used = None;
     }
 
     pub(super) fn begin_use(self: &Arc<Self>) -> InUse {

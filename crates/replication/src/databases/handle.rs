@@ -2,29 +2,30 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::BoxFuture;
-use synapsedb_cluster::database_service::{AdditionalDatabase, DatabaseService};
+use synapsedb_cluster::database_service::{AdditionalDatabase, Admission, DatabaseService};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
     OutcomeQuery, Position, PositionError, ReplicationService,
 };
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::database::reconcile::Phase;
-use synapsedb_core::database::{Change, DatabaseId, DatabasePositions};
+use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::outcome::CommitStatus;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::sql::statement::DatabaseCommand;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::archive_hold::ArchiveHold;
-use super::commands;
 use super::commands::Request;
 use super::entry::{Entry, InUse};
-use super::instances::{ComponentFactory, Manager, POLL, WAIT_MAX};
+use super::instances::{ComponentFactory, Manager, WAIT_MAX};
+use super::positions::Publishing;
+use super::{admission, commands};
 use crate::monitoring;
 
 /// Queries and resumes the additional databases. Without any, all methods return immediately.
@@ -56,12 +57,12 @@ impl Handle {
 
     /// What a member has of each origin. Its server need not run.
     pub async fn received(&self, node: NodeId, limit: Duration) -> Result<DatabasePositions> {
-        self.0.positions(node, false, limit).await
+        self.0.positions(node, Publishing::None, limit).await
     }
 
     /// Like [`Self::received`], including all that the member has committed before this call.
     pub async fn committed(&self, node: NodeId, limit: Duration) -> Result<DatabasePositions> {
-        self.0.positions(node, true, limit).await
+        self.0.positions(node, Publishing::All, limit).await
     }
 
     /// Waits until a member has applied `target`.
@@ -132,6 +133,16 @@ impl DatabaseService for Handle {
                 .is_some_and(|found| found.local.phase == Phase::Local)
     }
 
+    fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission> {
+        let (manager, name) = (self.0.clone(), name.to_owned());
+        let task =
+            self.0.runtime.spawn(async move { admission::admit(&manager, node, &name).await });
+        Box::pin(async {
+            task.await
+                .unwrap_or_else(|_| Admission::Unreplicated("the agent is stopping".to_owned()))
+        })
+    }
+
     fn prepare(
         &self,
         node: NodeId,
@@ -162,32 +173,13 @@ struct Database {
 }
 
 impl Database {
-    fn is_ready(&self) -> bool {
-        self.entry.is_ready.load(Ordering::Relaxed)
-            && !self.manager.state().awaits_sequences(self.entry.id)
-    }
-
-    async fn await_ready(self) {
-        let (Self { manager, entry }, started) = (&self, Instant::now());
-        let is_suspended = || !manager.state().databases.active().any(|id| id == entry.id);
-        // Idle databases are suspended first.
-        while is_suspended() && manager.is_crowded() && started.elapsed() < WAIT_MAX / 2 {
-            sleep(POLL).await;
-        }
-        entry.touch();
-        let _in_use = entry.begin_use();
-        // The reconciliation loop does not run while the local server is down.
-        if is_suspended() && manager.propose(entry.id, Change::Resume).await.is_err() {
-            return;
-        }
-        while !self.is_ready() && !is_suspended() && started.elapsed() < 2 * WAIT_MAX {
-            sleep(POLL).await;
-        }
-    }
-
     async fn replication(&self) -> Result<monitoring::Handle> {
         if self.note_use() && !self.entry.is_ready.load(Ordering::Relaxed) {
-            self.resume().await;
+            let Self { manager, entry } = self.clone();
+            self.manager
+                .runtime
+                .spawn(async move { admission::await_ready(&manager, &entry).await })
+                .await?;
         }
         let instance =
             self.entry.instance().context("the replication of the database is not running")?;
@@ -208,15 +200,18 @@ impl AdditionalDatabase for Database {
     }
 
     fn note_use(&self) -> bool {
-        let is_ready = self.is_ready();
+        let is_ready = admission::is_ready(&self.manager, &self.entry);
         if is_ready {
             self.entry.touch();
         }
         !is_ready
     }
 
-    fn resume(&self) -> BoxFuture<'_, ()> {
-        let task = self.manager.runtime.spawn(self.clone().await_ready());
+    fn await_contents(&self) -> BoxFuture<'_, ()> {
+        let Self { manager, entry } = self.clone();
+        let task = self.manager.runtime.spawn(async move {
+            drop(timeout(2 * WAIT_MAX, commands::await_contents(&manager, entry.id)).await);
+        });
         Box::pin(async { task.await.unwrap_or(()) })
     }
 

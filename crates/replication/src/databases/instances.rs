@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use parking_lot::Mutex;
 use synapsedb_cluster::component::Components;
 use synapsedb_cluster::handles::ClusterHandles;
+use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::postgres;
+use synapsedb_core::database::capacity::{Demand, Limit};
 use synapsedb_core::database::{Change, DatabaseId, DatabasePositions, reconcile};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
@@ -23,7 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::entry::{Entry, InUse, Instance};
-use super::survey::{Limit, Observed, Survey};
+use super::survey::{Observed, Survey};
 use crate::lifecycle::catalog::ServerDatabase;
 use crate::monitoring;
 
@@ -39,6 +41,11 @@ pub type ComponentFactory = Box<
     dyn Fn(&mut Components, &ClusterHandles, &postgres::Handle, &monitoring::Handle) + Send + Sync,
 >;
 
+/// A limit of the server leaves no room for another active database.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Shortage(pub(super) String);
+
 pub(super) struct Manager {
     pub(super) cluster: ClusterHandles,
     /// The replication of the main database.
@@ -47,6 +54,8 @@ pub(super) struct Manager {
     pub(super) entries: Mutex<BTreeMap<DatabaseId, Arc<Entry>>>,
     pub(super) survey: watch::Sender<Arc<Survey>>,
     pub(super) limits: Mutex<Vec<Limit>>,
+    /// Locked from the check of the limits until a database counts as active.
+    pub(super) resuming: tokio::sync::Mutex<()>,
     /// What the archiver has read; absent unless this node archives.
     pub(super) archived: Mutex<Option<DatabasePositions>>,
     /// Requests a survey.
@@ -146,10 +155,34 @@ impl Manager {
         self.node().other_members().into_keys().filter(|node| self.node().is_up(*node)).collect()
     }
 
-    /// Whether the active databases use half of the server's connections or WAL senders.
+    /// The limit that keeps another database from running in addition to `active` ones.
+    pub(super) fn shortage(&self, active: usize, demand: Demand) -> Option<String> {
+        self.limits.lock().iter().find_map(|limit| limit.prevents_resuming(active, demand))
+    }
+
+    /// Whether a client could not have another database resumed.
     pub(super) fn is_crowded(&self) -> bool {
-        let active = self.state().databases.active().count();
-        self.limits.lock().iter().any(|limit| !limit.is_permanent && active >= limit.half().max(1))
+        self.shortage(self.state().databases.active().count(), Demand::Client).is_some()
+    }
+
+    pub(super) fn is_active(&self, id: DatabaseId) -> bool {
+        self.state().databases.active().any(|active| active == id)
+    }
+
+    /// Has all nodes resume a database. Fails with [`Shortage`] if this server has no room for it.
+    pub(super) async fn resume(&self, id: DatabaseId, demand: Demand) -> Result<()> {
+        if self.is_active(id) {
+            return Ok(());
+        }
+        let _resuming =
+            timeout(WAIT_MAX, self.resuming.lock()).await.context("Raft does not respond")?;
+        if !self.is_active(id) {
+            if let Some(shortage) = self.shortage(self.state().databases.active().count(), demand) {
+                bail!(Shortage(shortage));
+            }
+            self.propose(id, Change::Resume).await?;
+        }
+        Ok(())
     }
 
     /// Whether a database has committed since the position of its slot, as far as the WAL has been scanned.
@@ -264,4 +297,10 @@ impl Manager {
         }
         Ok(())
     }
+}
+
+/// Whether a call has failed because the peer runs a release without the service.
+pub(super) fn is_unknown_service(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(CallError::Remote { message, .. })
+        if message.contains("does not provide service"))
 }

@@ -4,8 +4,9 @@
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
 //! **Layers:** `entry` · `survey` ← `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
-//! `status` · `wal_watch` ← `commands` · `metrics` · `steps` ← `handle` · `suspension` ← `api` · `task`
+//! `status` · `wal_watch` ← `commands` · `metrics` · `steps` ← `admission` ← `handle` · `suspension` ← `api` · `task`
 
+mod admission;
 mod api;
 mod archive_hold;
 mod commands;
@@ -51,12 +52,15 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
         entries: Mutex::default(),
         survey: watch::Sender::default(),
         limits: Mutex::default(),
+        resuming: tokio::sync::Mutex::default(),
         archived: Mutex::default(),
         wake: Notify::new(),
         permit: Mutex::default(),
         roles_session: tokio::sync::Mutex::default(),
         runtime: tokio::runtime::Handle::current(),
     });
+    admission::serve(&manager);
+    steps::serve(&manager);
     commands::serve(&manager);
     positions::serve(&manager);
     reports::serve(&manager);

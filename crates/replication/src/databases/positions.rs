@@ -9,16 +9,29 @@ use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::NodeId;
 use tokio::time::{sleep, timeout};
 
-use super::instances::{Manager, POLL, WAIT_MAX};
+use super::instances::{Manager, POLL, WAIT_MAX, is_unknown_service};
 use super::survey::Observed;
 
 const POSITIONS: &str = "databases.positions";
+const POSITIONS_OF_ONE: &str = "databases.positions_of_one";
 const REACH: &str = "databases.reach";
+
+/// The databases whose commits a member publishes before it reports its positions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Publishing {
+    None,
+    One(DatabaseId),
+    All,
+}
 
 pub(super) fn serve(manager: &Arc<Manager>) {
     let peers = &manager.cluster.peers;
     peers.serve_json(POSITIONS, manager, async |manager, _, publishes: bool| {
-        manager.own_positions(publishes).await.map_err(|error| format!("{error:#}"))
+        let publishing = if publishes { Publishing::All } else { Publishing::None };
+        manager.own_positions(publishing).await.map_err(|error| format!("{error:#}"))
+    });
+    peers.serve_json(POSITIONS_OF_ONE, manager, async |manager, _, id: DatabaseId| {
+        manager.own_positions(Publishing::One(id)).await.map_err(|error| format!("{error:#}"))
     });
     peers.serve_json(
         REACH,
@@ -30,21 +43,30 @@ pub(super) fn serve(manager: &Arc<Manager>) {
 }
 
 impl Manager {
-    /// What a member has of each origin. If `publishes`, that includes all its commits before this call.
+    /// What a member has of each origin.
     pub(super) async fn positions(
         &self,
         node: NodeId,
-        publishes: bool,
+        publishing: Publishing,
         limit: Duration,
     ) -> Result<DatabasePositions> {
         if self.state().databases.existing.is_empty() {
             Ok(DatabasePositions::new())
         } else if node == self.here() {
-            timeout(limit, self.own_positions(publishes))
+            timeout(limit, self.own_positions(publishing))
                 .await
                 .context("an additional database has not published its commits")?
         } else {
-            self.cluster.peers.call_json(node, POSITIONS, &publishes, limit).await
+            if let Publishing::One(id) = publishing {
+                match self.cluster.peers.call_json(node, POSITIONS_OF_ONE, &id, limit).await {
+                    Err(error) if is_unknown_service(&error) => {}
+                    result => return result,
+                }
+            }
+            self.cluster
+                .peers
+                .call_json(node, POSITIONS, &(publishing != Publishing::None), limit)
+                .await
         }
     }
 
@@ -71,7 +93,10 @@ impl Manager {
         for node in self.running_peers().into_iter().chain([self.here()]) {
             // Publishing a large transaction, such as the copy of a template, can outlast several requests.
             let committed = loop {
-                match self.positions(node, true, 2 * WAIT_MAX).await {
+                match self
+                    .positions(node, only.map_or(Publishing::All, Publishing::One), 2 * WAIT_MAX)
+                    .await
+                {
                     Err(_) if started.elapsed() < limit && self.node().is_up(node) => {
                         sleep(10 * POLL).await
                     }
@@ -87,9 +112,9 @@ impl Manager {
         Ok(target)
     }
 
-    async fn own_positions(&self, publishes: bool) -> Result<DatabasePositions> {
-        if publishes {
-            self.publish().await?;
+    async fn own_positions(&self, publishing: Publishing) -> Result<DatabasePositions> {
+        if publishing != Publishing::None {
+            self.publish(publishing).await?;
         }
         let (survey, mut all) = (self.last_survey(), DatabasePositions::new());
         for id in self.state().databases.existing.keys() {
@@ -102,17 +127,18 @@ impl Manager {
         Ok(all)
     }
 
-    /// Waits until the local commits of all databases are in their spools.
-    async fn publish(&self) -> Result<()> {
+    /// Waits until the local commits are in their spools.
+    async fn publish(&self, publishing: Publishing) -> Result<()> {
         let (survey, state) = (self.fresh_survey(WAIT_MAX).await?, self.state());
         if !survey.databases.iter().any(Observed::is_replicated) {
             return Ok(());
         }
         self.scan_wal().await?;
         for id in state.databases.existing.keys() {
-            if survey
-                .get(*id)
-                .is_some_and(|found| found.is_replicated() && self.has_unread_commits(found))
+            if [Publishing::All, Publishing::One(*id)].contains(&publishing)
+                && survey
+                    .get(*id)
+                    .is_some_and(|found| found.is_replicated() && self.has_unread_commits(found))
             {
                 self.open(*id).await?.0.replication.position_of(self.here(), WAIT_MAX).await?;
             }

@@ -5,7 +5,7 @@ use synapsedb_core::database::DatabaseId;
 use super::instances::{Manager, WAIT_MAX};
 
 /// A warning appears when a limit leaves no room for this many more databases.
-const RESERVE: i64 = 2;
+const RESERVE: usize = 2;
 
 /// Why the node must not serve clients.
 pub(super) fn not_ready(manager: &Manager) -> Option<String> {
@@ -28,7 +28,7 @@ pub(super) fn not_ready(manager: &Manager) -> Option<String> {
 
 pub(super) fn warnings(manager: &Manager) -> Vec<String> {
     let mut all: Vec<_> =
-        manager.limits.lock().iter().filter_map(|limit| limit.shortage(RESERVE)).collect();
+        manager.limits.lock().iter().filter_map(|limit| limit.prevents_creating(RESERVE)).collect();
     let entries: Vec<_> = manager.entries.lock().values().cloned().collect();
     for entry in entries {
         let warnings = entry

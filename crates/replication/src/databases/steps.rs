@@ -1,6 +1,7 @@
 //! Carries out the steps of [`reconcile`](synapsedb_core::database::reconcile). Each can be repeated after a crash.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::os::files;
@@ -8,23 +9,39 @@ use synapsedb_cluster::postgres;
 use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::database::reconcile::{Phase, Step};
 use synapsedb_core::database::{Change, DatabaseId};
+use synapsedb_core::lsn::Lsn;
+use synapsedb_core::state::ClusterState;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::{client, quote};
 use synapsedb_replica::bootstrap;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use super::instances::{Manager, POLL, WAIT_MAX};
-use super::survey::{Limit, Observed, Survey};
+use super::survey::{Observed, Survey, read_limits};
 use super::{contents, wal_watch};
 use crate::lifecycle::catalog::ServerDatabase;
-use crate::lifecycle::{removal, seed};
+use crate::lifecycle::removal;
 
 /// Starts the name of a database that is being created or renamed.
 pub(super) const TEMPORARY_PREFIX: &str = "synapsedb_pending_";
 const RECORD: &str = include_str!("sql/record.sql");
 const FORGET: &str = include_str!("sql/forget.sql");
 pub(super) const DROP_SLOT: &str = include_str!("../lifecycle/sql/drop_slot.sql");
+const OPTIONS: &str = include_str!("sql/options.sql");
+const ANNOUNCE: &str = "databases.announce";
+/// How long a database that was created in advance is kept without being registered.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(30);
+
+pub(super) fn serve(manager: &Arc<Manager>) {
+    let peers = &manager.cluster.peers;
+    peers.serve_json(ANNOUNCE, manager, async |manager, _, (id, options): (DatabaseId, String)| {
+        manager.entry(id).state.lock().announced = Some(options);
+        manager.wake.notify_one();
+        Ok(())
+    });
+}
 
 /// Records that a local database is to be adopted, or is not replicated.
 pub(super) async fn record_new(client: &Client, name: &str, adopts: bool) -> Result<()> {
@@ -41,19 +58,25 @@ pub(super) async fn run(
     step: Step,
     survey: &Survey,
 ) -> Result<()> {
-    let client = &manager.node().sql("databases").await?;
     let (Some(found), false) = (survey.get(id), step == Step::Create) else {
-        return create(manager, client, id).await;
+        let state = manager.state();
+        let database =
+            state.databases.existing.get(&id).context("the database has been dropped")?;
+        return create(manager, id, &database.options).await;
+    };
+    let client = &*match step {
+        Step::Adopt | Step::Register => manager.node().shared_sql().await?,
+        _ => Arc::new(manager.node().sql("databases").await?),
     };
     let (name, database) = (found.name(), &manager.database(id, found.name()));
     match step {
         Step::Adopt => {
+            announce(manager, id, client.query_one_again(OPTIONS, &[&found.oid]).await?.get(0));
             adopt(manager, database).await?;
             client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
         }
         Step::Register => {
-            let options =
-                client.query_one(include_str!("sql/options.sql"), &[&found.oid]).await?.get(0);
+            let options = client.query_one_again(OPTIONS, &[&found.oid]).await?.get(0);
             manager.propose(id, Change::Register { name: name.to_owned(), options }).await?;
             ensure!(
                 manager.state().databases.existing.contains_key(&id),
@@ -100,6 +123,19 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// Lets the other nodes create the database during its adoption. A node that misses this creates it afterward.
+fn announce(manager: &Manager, id: DatabaseId, options: &str) {
+    if manager.entry(id).state.lock().failure.is_some() {
+        return;
+    }
+    for node in manager.running_peers() {
+        let (peers, request) = (manager.cluster.peers.clone(), (id, options.to_owned()));
+        tokio::spawn(
+            async move { peers.call_json::<()>(node, ANNOUNCE, &request, WAIT_MAX).await },
+        );
+    }
+}
+
 async fn adopt(manager: &Manager, database: &ServerDatabase) -> Result<()> {
     let (client, started) = (set_up(manager, database).await?, Instant::now());
     let mut older: Option<Vec<String>> = None;
@@ -116,11 +152,13 @@ async fn adopt(manager: &Manager, database: &ServerDatabase) -> Result<()> {
 }
 
 /// Creates an empty database under a temporary name, so that no client writes before its slot exists.
-async fn create(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
-    let (state, name) = (manager.state(), format!("{TEMPORARY_PREFIX}{id}"));
-    let options =
-        &state.databases.existing.get(&id).context("the database has been dropped")?.options;
-    drop_database(client, &name).await?;
+/// Unless the database is registered in time, the next step drops it.
+pub(super) async fn create(manager: &Manager, id: DatabaseId, options: &str) -> Result<()> {
+    let (client, name) =
+        (&manager.node().sql("databases").await?, format!("{TEMPORARY_PREFIX}{id}"));
+    if manager.last_survey().named(&name).is_some() {
+        drop_database(client, &name).await?;
+    }
     forget(manager, client, id).await?;
     client
         .batch_execute(&format!(
@@ -132,34 +170,32 @@ async fn create(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()
         .await?
         .batch_execute(include_str!("sql/expect_contents.sql"))
         .await?;
-    client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
+    let mut states = manager.cluster.raft.watch();
+    let is_registered = |state: &Arc<ClusterState>| state.databases.existing.contains_key(&id);
+    let is_decided =
+        |state: &Arc<ClusterState>| is_registered(state) || state.databases.dropped.contains(&id);
+    drop(timeout(REGISTRATION_WAIT, states.wait_for(is_decided)).await);
+    if is_registered(&manager.state()) {
+        client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
+    }
     Ok(())
 }
 
-/// Creates the slot, the internal schema and the spool, which starts after the installation.
+/// Creates the internal schema, the slot and the spool, which starts after the installation.
 async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> {
     let (node, id) = (manager.node(), database.id);
     let client = client::connect(&database.config).await?;
     client.query(DROP_SLOT, &[&manager.slot(id)]).await?;
-    if let Some(shortage) = Limit::read_all(node)
-        .await?
-        .iter()
-        .filter(|limit| limit.is_permanent)
-        .find_map(|limit| limit.shortage(1))
+    if let Some(shortage) =
+        read_limits(node).await?.iter().find_map(|limit| limit.prevents_creating(1))
     {
         bail!(shortage);
     }
     // Without this stream, no commit on the server would be acknowledged.
-    wal_watch::connect(node, None).await?;
+    if node.scope.server.ledger.lock().scanned <= Some(Lsn::ZERO) {
+        wal_watch::connect(node, None).await?;
+    }
     files::remove(&manager.spool_dir(id))?;
-    seed::begin_wal(
-        database,
-        &node.identity,
-        &node.config.spool_dir,
-        node.config.spool,
-        &VersionVector::new(),
-    )
-    .await?;
     client.batch_execute(include_str!("sql/begin_install.sql")).await?;
     bootstrap::install(&client, node, id, true).await?;
     client
@@ -168,12 +204,33 @@ async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> 
             &[("id", &id.to_string())],
         ))
         .await?;
+    create_slot(manager, &client, id).await?;
     let installed = client.query_one(postgres::FLUSH_WAL, &[]).await?.get::<_, &str>(0).parse()?;
     let mut spool = manager.own_spool(id)?;
     spool.checkpoint(installed, &VersionVector::new())?;
     spool.sync().await?;
     manager.entry(id).state.lock().is_installed = true;
     Ok(client)
+}
+
+/// A new slot waits for the write transactions of all databases. If one stays open, the main database's slot is copied
+/// instead: a copy belongs to the database of the session, and the snapshots and horizons of slots are server-wide.
+/// A new slot is preferred because the copy starts at older WAL.
+async fn create_slot(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
+    let (slot, main) = (manager.slot(id), manager.slot(DatabaseId::MAIN));
+    // The timeout is routine, and must not appear in the server's log.
+    client.batch_execute("set lock_timeout = '50ms'; set log_min_messages = fatal").await?;
+    let created = client
+        .query("select from pg_create_logical_replication_slot($1, 'pgoutput')", &[&slot])
+        .await;
+    client.batch_execute("reset lock_timeout; reset log_min_messages").await?;
+    match created {
+        Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
+            client.query(include_str!("sql/restore_slot.sql"), &[&slot, &main]).await?
+        }
+        created => created?,
+    };
+    Ok(())
 }
 
 async fn drop_database(client: &Client, name: &str) -> Result<()> {

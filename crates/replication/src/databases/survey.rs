@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
+use synapsedb_core::database::capacity::Limit;
 use synapsedb_core::database::reconcile::{LocalDatabase, Phase, Step};
 use synapsedb_core::database::{DatabaseId, reconcile};
 use synapsedb_core::lsn::Lsn;
@@ -125,47 +126,13 @@ impl Survey {
     }
 }
 
-/// A limit of the server.
-pub(super) struct Limit {
-    name: String,
-    value: i64,
-    used: i64,
-    /// What one more database needs.
-    needed: i64,
-    /// Whether a suspended database needs it too.
-    pub(super) is_permanent: bool,
-}
-
-impl Limit {
-    pub(super) async fn read_all(node: &ThisNode) -> Result<Vec<Self>> {
-        let others = i64::try_from(node.other_members().len())?;
-        let rows = node
-            .shared_sql()
-            .await?
-            .query_again(include_str!("sql/limits.sql"), &[&others])
-            .await?;
-        Ok(rows
-            .iter()
-            .map(|row| Self {
-                name: row.get(0),
-                value: row.get(1),
-                used: row.get(2),
-                needed: row.get(3),
-                is_permanent: row.get(4),
-            })
-            .collect())
-    }
-
-    /// Describes the limit if it leaves no room for this many more databases.
-    pub(super) fn shortage(&self, databases: i64) -> Option<String> {
-        let Self { name, value, used, needed, .. } = self;
-        let need = format!("another database needs {needed}");
-        (used + databases * needed > *value)
-            .then(|| format!("{name} is {value}, {used} are in use, and {need}: raise it"))
-    }
-
-    /// How many databases use half of the limit.
-    pub(super) fn half(&self) -> usize {
-        usize::try_from(self.value / 2 / self.needed).unwrap_or(0)
-    }
+pub(super) async fn read_limits(node: &ThisNode) -> Result<Vec<Limit>> {
+    let (client, others) = (node.shared_sql().await?, i64::try_from(node.other_members().len())?);
+    let rows = client.query_again(include_str!("sql/limits.sql"), &[&others]).await?;
+    let limits = rows.iter().map(|row| {
+        let number = |column: usize| usize::try_from(row.get::<_, i64>(column));
+        let (value, used, needed) = (number(1)?, number(2)?, number(3)?);
+        Ok(Limit { name: row.get(0), value, used, needed, is_permanent: row.get(4) })
+    });
+    limits.collect()
 }

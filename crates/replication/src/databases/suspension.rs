@@ -25,7 +25,6 @@ use super::survey::Observed;
 
 pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observed) -> Result<()> {
     let (main, id) = (manager.node(), entry.id);
-    let client = client::connect(&manager.database(id, found.name()).config).await?;
     let (cluster, postgres) =
         (manager.cluster.of_database(id), main.postgres.of_database(found.name()));
     let (is_installed, stopped_ms) = {
@@ -36,6 +35,7 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
         database: id,
         oid: found.oid,
         server: main.scope.server.clone(),
+        main_config: Some(main.postgres.local()),
         roles: Some(roles::barrier(manager, id)),
         previous_stop_ms: stopped_ms.unwrap_or(main.scope.previous_stop_ms),
         ..Scope::default()
@@ -50,6 +50,7 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
         main.writes.of_database(found.name()),
     )?;
     let recent = component.handle.parts.recent.clone();
+    let client = recent.node.shared_sql().await?;
     if is_installed {
         recent.marking.check(&client).await?;
         recent.node.activity.installed();

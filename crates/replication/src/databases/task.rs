@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::runtime::tick;
-use synapsedb_core::database::Change;
+use synapsedb_core::database::capacity::Demand;
 use synapsedb_core::database::reconcile::{Phase, Step};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Level};
@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::entry::Entry;
-use super::instances::{IDLE_MIN, Manager, WAIT_MAX};
-use super::survey::{Limit, Observed, Survey};
+use super::instances::{IDLE_MIN, Manager, Shortage, WAIT_MAX};
+use super::survey::{Observed, Survey, read_limits};
 use super::{steps, suspension};
 use crate::lifecycle::removal;
 
@@ -36,6 +36,8 @@ const ENDED_TERMS_MAX: usize = 8;
 #[derive(Debug, PartialEq, Eq)]
 enum Operation {
     Step(Step),
+    /// Creates an announced database with these options.
+    CreateInAdvance(String),
     Start,
     Stop,
     Resume,
@@ -95,17 +97,21 @@ impl Reconciler<'_> {
         for found in &survey.databases {
             self.observe(&client, found).await?;
         }
-        let ids: BTreeSet<_> = survey
+        let mut ids: BTreeSet<_> = survey
             .databases
             .iter()
             .filter_map(|found| found.local.id)
             .chain(state.databases.existing.keys().copied())
             .collect();
-        manager.entries.lock().retain(|id, entry| ids.contains(id) || Arc::strong_count(entry) > 1);
+        manager.entries.lock().retain(|id, entry| {
+            let is_referenced = Arc::strong_count(entry) > 1;
+            ids.extend(entry.state.lock().announced.as_ref().map(|_| *id));
+            is_referenced || ids.contains(id)
+        });
         if ids.is_empty() {
             manager.limits.lock().clear();
         } else if self.limits_read.is_none_or(|read| read.elapsed() > LIMITS_INTERVAL) {
-            let limits = Limit::read_all(node).await?;
+            let limits = read_limits(node).await?;
             (*manager.limits.lock(), self.limits_read) = (limits, Some(Instant::now()));
         }
         for entry in ids.into_iter().map(|id| manager.entry(id)) {
@@ -178,13 +184,18 @@ impl Reconciler<'_> {
         state: &ClusterState,
     ) -> Option<Operation> {
         let (manager, instance) = (self.manager, entry.instance());
+        let announced = entry.state.lock().announced.take();
         if let Some(step) = survey.next_step(entry.id, state) {
             let may_start = manager.cluster.raft.has_current_state()
                 && (self.operations.len() < 2 * BACKGROUND_MAX
                     || !matches!(step, Step::Create | Step::Adopt));
             return may_start.then_some(Operation::Step(step));
         }
-        let (found, database) = (survey.get(entry.id)?, state.databases.existing.get(&entry.id)?);
+        let Some(found) = survey.get(entry.id) else {
+            let has_room = self.operations.len() < 2 * BACKGROUND_MAX;
+            return announced.filter(|_| has_room).map(Operation::CreateInAdvance);
+        };
+        let database = state.databases.existing.get(&entry.id)?;
         let is_awaited = manager.node().scope.server.ledger.lock().is_pending(found.oid);
         let is_held = {
             // A waiting commit delays those of all databases, and makes the command fail anyway.
@@ -254,6 +265,9 @@ impl Reconciler<'_> {
                 Operation::Resume
             });
         }
+        if std::mem::take(&mut state.lacks_room) {
+            state.failure = None;
+        }
         let age = state.slot_moved.get_or_insert_with(Instant::now).elapsed();
         let is_due = age > SLOT_AGE_MAX
             || age > WAIT_MAX && wal.bytes_since(found.confirmed?) > SLOT_LAG_BYTES;
@@ -277,6 +291,15 @@ async fn attempt(
         entry.state.lock().failure.take_if(|_| !is_start);
         return entry;
     };
+    let lacks_room = error.is::<Shortage>();
+    entry.state.lock().lacks_room = lacks_room;
+    if lacks_room
+        && entry.problem().is_some()
+        && let Some(found) = survey.get(entry.id)
+    {
+        drop(terminate_waiting(&manager, found).await);
+    }
+    let pause_max = if lacks_room { 2 * INTERVAL } else { WAIT_MAX / 2 };
     let (error, earlier) = (format!("{error:#}"), entry.state.lock().failure.clone());
     if earlier.as_ref().is_none_or(|(_, earlier)| *earlier != error) {
         tracing::warn!(
@@ -286,8 +309,15 @@ async fn attempt(
     }
     let count = earlier.map_or(0, |(count, _)| count).saturating_add(1);
     entry.state.lock().failure = Some((count, error));
-    sleep((INTERVAL / 2).saturating_mul(count).min(WAIT_MAX / 2)).await;
+    sleep((INTERVAL / 2).saturating_mul(count).min(pause_max)).await;
     entry
+}
+
+/// A commit that waits in a database without replication delays the commits of all other databases.
+async fn terminate_waiting(manager: &Manager, found: &Observed) -> Result<()> {
+    let client = manager.node().shared_sql().await?;
+    client.query(include_str!("sql/terminate_waiting.sql"), &[&found.oid]).await?;
+    Ok(())
 }
 
 async fn perform(
@@ -306,9 +336,13 @@ async fn perform(
             suspension::stop(manager, entry).await?;
             steps::run(manager, entry.id, step, survey).await
         }
-        Operation::Start => suspension::start(manager, entry, found()?).await,
+        Operation::CreateInAdvance(options) => steps::create(manager, entry.id, &options).await,
+        Operation::Start => match manager.shortage(manager.instances().len(), Demand::Agent) {
+            Some(shortage) => Err(Shortage(shortage).into()),
+            None => suspension::start(manager, entry, found()?).await,
+        },
         Operation::Stop => suspension::stop(manager, entry).await,
-        Operation::Resume => manager.propose(entry.id, Change::Resume).await.map(drop),
+        Operation::Resume => manager.resume(entry.id, Demand::Agent).await,
         Operation::Park => suspension::park(manager, entry, found()?).await,
         Operation::ReplaceSlot => suspension::replace_slot(manager, entry, found()?).await,
     }

@@ -201,6 +201,11 @@ impl Handle {
         self.parts.durability.endpoint_class() > Class::Local
     }
 
+    /// The state of the local node in this database.
+    pub fn this_node(&self) -> Arc<synapsedb_replica::this_node::ThisNode> {
+        self.parts.recent.node.clone()
+    }
+
     /// The agent's session for short statements that set nothing and wait for no lock.
     pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<Client>> {
         self.parts.recent.node.shared_sql().await

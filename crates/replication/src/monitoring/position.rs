@@ -42,7 +42,7 @@ struct WaitRequest {
 
 /// The session for position queries, and the runtime that drives it, since callers may run on other event loops.
 pub(crate) struct PositionSession {
-    session: Mutex<Option<Client>>,
+    session: Mutex<Option<Arc<Client>>>,
     runtime: runtime::Handle,
 }
 
@@ -119,7 +119,7 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
         let mut session = parts.positions.session.lock().await;
         let client = match &mut *session {
             Some(client) if !client.is_closed() => client,
-            closed => closed.insert(recent.node.sql("position").await?),
+            closed => closed.insert(recent.node.monitor_sql("position", &[]).await?),
         };
         let (read, applied) = look(client, recent.node.database()).await?;
         if recent.wait_decoded(read, FLUSHED_WITHIN).await.is_err() {

@@ -7,8 +7,8 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
 use synapsedb_replica::queries;
-use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::activity::Probe;
+use synapsedb_replica::this_node::{POLL_TIMEOUT, ThisNode};
 
 use super::lock_holders;
 
@@ -20,8 +20,7 @@ const ALIGNMENT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The server cannot be reached or reports an error.
 pub(crate) async fn run(this: &ThisNode) -> Result<()> {
-    let client = this.sql("probe").await?;
-    client.batch_execute(queries::PROBE_SESSION).await?;
+    let client = this.monitor_sql("probe", &[POLL_TIMEOUT]).await?;
     let write = client.prepare(queries::WRITE_PROBE).await?;
     let read = client.prepare(include_str!("sql/read_probes.sql")).await?;
     let node = i32::from(this.identity.node.get());

@@ -354,6 +354,7 @@ impl PendingClient {
         if worker.servers.refuses(database) {
             return Err(Refusal::new(RefusalReason::Server, &permission::disabled(database)));
         }
+        let role = self.after_creation(user, database, role).await;
         let account = worker.servers.account(user, database);
         account.proved(keys);
         let counts = &self.acceptor.admission.counts;
@@ -376,6 +377,24 @@ impl PendingClient {
         let (baseline, greeting) =
             first_connection::find(&worker.routes, &account, &parameters, wish).await?;
         Ok(AdmittedClient::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+    }
+
+    /// A new database has a connection limit of 0 until this node has its contents. Returns the role as of then.
+    async fn after_creation(&self, user: &str, database: &str, role: Option<Role>) -> Option<Role> {
+        let cluster = &self.acceptor.worker.routes.cluster;
+        if role
+            .as_ref()
+            .is_some_and(|role| role.database_connections_max == 0 && !role.is_superuser)
+            && let Some(additional) = cluster.additional(database)
+        {
+            additional.await_contents().await;
+            return Box::pin(self.acceptor.roles.look_up(cluster, user, database))
+                .await
+                .ok()
+                .flatten()
+                .or(role);
+        }
+        role
     }
 
     /// The startup parameters with the defaults that the router determines at login.

@@ -91,6 +91,12 @@ impl Cluster {
         self.databases.as_ref().filter(|_| !self.is_main(database))?.find(database)
     }
 
+    /// Whether the replication of an additional database is suspended.
+    pub(crate) fn is_suspended(&self, database: &str) -> bool {
+        let state = self.state.borrow();
+        state.databases.existing.values().any(|one| one.suspended.is_some() && one.name == database)
+    }
+
     /// The identifier of a database, if it is replicated.
     pub(crate) fn database_id(&self, database: &str) -> Option<DatabaseId> {
         if self.is_main(database) {

@@ -5,6 +5,8 @@ use std::io;
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use crate::wire::messages::{HEADER_BYTES, error_field};
+
 /// Why a node's server cannot be used now.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
@@ -40,6 +42,13 @@ impl ConnectError {
 
     pub(crate) fn is_wrong_password(&self) -> bool {
         matches!(self, Self::Refused { sqlstate, .. } if sqlstate == "28P01")
+    }
+
+    /// Whether the limit is `max_connections`. The message can be translated, but the reporting function is not.
+    pub(crate) fn is_server_full(&self) -> bool {
+        let Self::Refused { raw, .. } = self else { return false };
+        let routine = raw.get(HEADER_BYTES..).and_then(|body| error_field(body, b'R'));
+        self.is_too_many() && matches!(routine, Some("InitProcess" | "InitPostgres"))
     }
 
     /// Whether the server has too many connections, be it in all, of the role or of the database.

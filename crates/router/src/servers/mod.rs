@@ -162,7 +162,11 @@ impl Servers {
                         account.cool();
                         pool.close_idle();
                     }
-                    AdminCommand::CloseIdleOf(user) if account.user == *user => pool.close_idle(),
+                    AdminCommand::CloseIdleOf(user)
+                        if user.as_ref().is_none_or(|user| account.user == *user) =>
+                    {
+                        pool.close_idle()
+                    }
                     AdminCommand::Writing(_)
                     | AdminCommand::Working(_)
                     | AdminCommand::Lasting(_)
@@ -226,13 +230,15 @@ impl Servers {
         Duration::from_millis(self.config().retry_ms)
     }
 
-    /// A server has no room for one more connection of the role: those that nobody has now make some.
+    /// Closes idle connections after a connection limit was reached: those of the role, or all if the server is full.
     pub(crate) fn make_room(&self, user: &str, error: &ConnectError) {
         if !error.is_too_many() {
             return;
         }
-        let (workers, order) =
-            (Arc::clone(&self.workers), AdminCommand::CloseIdleOf(user.to_owned()));
+        let (workers, order) = (
+            Arc::clone(&self.workers),
+            AdminCommand::CloseIdleOf((!error.is_server_full()).then(|| user.to_owned())),
+        );
         self.events.spawn(async move { _ = workers.order(&order).await });
     }
 }

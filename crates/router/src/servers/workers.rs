@@ -46,8 +46,8 @@ pub(crate) enum AdminCommand {
     KillClient(u32),
     /// Closes the connections to a database that nobody has now.
     CloseIdle(String),
-    /// Closes the connections of a role that nobody has now.
-    CloseIdleOf(String),
+    /// Closes the idle connections of one role, or of all.
+    CloseIdleOf(Option<String>),
     /// Changes nothing: tells how many transactions that may write are open on a node.
     Writing(NodeId),
     /// The same of all transactions.

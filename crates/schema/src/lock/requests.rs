@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Never returns.
 pub(super) async fn run(agent: &Agent) {
     let signal = Notify::new();
-    tokio::join!(listen(agent, &signal), follow(agent, &signal));
+    tokio::join!(listen(agent, &signal), follow(agent, &signal), agent.sessions.close_unused());
 }
 
 async fn listen(agent: &Agent, signal: &Notify) {

@@ -1,12 +1,16 @@
 //! Server sessions whose names are signals to clients' backends. Dropping a session withdraws its signal.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use parking_lot::Mutex;
 use synapsedb_cluster::postgres::{self, settings};
+use synapsedb_cluster::runtime::tick;
 use synapsedb_pg::client::{self, Client};
 
 const IDLE_NAME: &str = "synapsedb ddl";
 const IDLE_MAX: usize = 2;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The triggers of a barrier are neither replicated nor needed after a crash.
 const SETTINGS: [(&str, &str); 2] =
@@ -15,7 +19,7 @@ const SETTINGS: [(&str, &str); 2] =
 /// A small pool, because a login costs more than most DDL statements.
 pub(super) struct Sessions {
     postgres: postgres::Handle,
-    idle: Mutex<Vec<Client>>,
+    idle: Mutex<Vec<(Client, Instant)>>,
 }
 
 impl Sessions {
@@ -29,10 +33,19 @@ impl Sessions {
     }
 
     pub(super) async fn take(&self) -> Result<Client> {
-        let idle = std::iter::from_fn(|| self.idle.lock().pop()).find(|client| !client.is_closed());
+        let idle = std::iter::from_fn(|| Some(self.idle.lock().pop()?.0))
+            .find(|client| !client.is_closed());
         match idle {
             Some(client) => Ok(client),
             None => self.connect(IDLE_NAME, &SETTINGS).await,
+        }
+    }
+
+    /// Closes the sessions that remain unused. Never returns.
+    pub(super) async fn close_unused(&self) {
+        loop {
+            tick::rest(IDLE_TIMEOUT).await;
+            self.idle.lock().retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
         }
     }
 
@@ -41,7 +54,7 @@ impl Sessions {
         if rename(&client, IDLE_NAME).await.is_ok() {
             let mut idle = self.idle.lock();
             if idle.len() < IDLE_MAX {
-                idle.push(client);
+                idle.push((client, Instant::now()));
             }
         }
     }

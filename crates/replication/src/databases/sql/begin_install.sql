@@ -1,6 +1,8 @@
 -- Begins the transaction that installs the internal schema. The agent must not use objects that an ordinary role has prepared.
 begin;
 set session_replication_role = replica;
+-- The same functions have been checked in the main database.
+set local check_function_bodies = off;
 create schema if not exists synapsedb;
 do $check$
 begin

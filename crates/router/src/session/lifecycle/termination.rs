@@ -53,7 +53,11 @@ impl Session {
             StopReason::Move(action) => Box::pin(self.move_for_request(action, checkout)).await,
             StopReason::Database(wait) => {
                 let node = checkout.server.node();
-                Box::pin(self.completion.databases.wait(&self.context, wait, node)).await;
+                let waited =
+                    Box::pin(self.completion.databases.wait(&self.context, wait, node)).await;
+                if let Err(failure) = waited {
+                    return Box::pin(self.stopped(StopReason::Violation(failure), checkout)).await;
+                }
                 self.client.resume();
                 Ok(Some(checkout))
             }

@@ -15,7 +15,6 @@ use synapsedb_pg::sql::traits::Flags;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::commit::endpoint_marker::Plan;
-use crate::session::completion::databases;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{put_message, second_text};
@@ -134,14 +133,19 @@ impl Forwarder<'_, '_> {
     pub(crate) fn wait_for_database(&mut self, tag: u8, length: usize) -> Option<Step> {
         let text = match tag {
             _ if self.completion.databases.has_waited() => return None,
-            b'Q' => self.body(length)?.strip_suffix(b"\0")?,
+            b'Q' => self.body(length).and_then(|body| body.strip_suffix(b"\0")),
             b'B' if self.settings.traits().has(Flags::WRITES) || self.server.status == b'I' => {
-                self.statements.prepared_text(second_text(self.received(self.at, length))?)?.0
+                second_text(self.received(self.at, length))
+                    .and_then(|name| Some(self.statements.prepared_text(name)?.0))
             }
-            b'F' => &[],
+            b'F' => None,
             _ => return None,
         };
-        let wait = databases::database_wait(self.context, text)?;
+        let wait = self.completion.databases.wait_of(
+            self.context,
+            self.server,
+            text.unwrap_or_default(),
+        )?;
         self.stop = (!self.is_busy()).then_some(StopReason::Database(wait));
         Some(self.wait())
     }
