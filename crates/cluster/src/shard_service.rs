@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,24 @@ pub trait ShardService: Send + Sync {
         &self,
         database: DatabaseId,
         node: NodeId,
+    ) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>> {
+        self.catch_up_to(database, node, Instant::now())
+    }
+
+    /// Like [`Self::catch_up`], for what was acknowledged before `time`.
+    fn catch_up_to(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+        time: Instant,
     ) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>>;
+
+    /// The shards whose rows and definitions are current on a node without catching up, if `catalog` is current too.
+    fn leased_shards(&self, database: DatabaseId, node: NodeId, catalog: &Arc<Catalog>)
+    -> ShardSet;
+
+    /// Has a node catch up in the background, for a transaction that is open until the result is dropped.
+    fn start_catch_up(&self, database: DatabaseId, node: NodeId) -> Arc<()>;
 
     /// Relays the notifications of a channel between the nodes, from the next [`Self::catch_up`] until the result is
     /// dropped.
@@ -85,4 +103,10 @@ pub struct Key {
     pub position: usize,
     /// Its type.
     pub r#type: KeyType,
+    /// Whether reading the rows of one key involves no other rows.
+    #[serde(default)]
+    pub has_local_reads: bool,
+    /// The same for writing them.
+    #[serde(default)]
+    pub has_local_writes: bool,
 }

@@ -58,6 +58,8 @@ pub(crate) struct Metrics {
     pub(crate) rows: Gauge,
     pub(crate) write_rate: Gauge<f64, AtomicU64>,
     pub(crate) moved: Counter,
+    pub(crate) rounds: Counter,
+    pub(crate) holds: Counter,
 }
 
 impl Agent {
@@ -85,6 +87,16 @@ impl Agent {
             "moved",
             "Shards that this node has moved as the primary",
             metrics.moved.clone(),
+        );
+        registry.register(
+            "position_rounds",
+            "Rounds in which this node queried the other owners",
+            metrics.rounds.clone(),
+        );
+        registry.register(
+            "commit_holds",
+            "Cross-shard reads for which this node held its commits",
+            metrics.holds.clone(),
         );
         Self {
             node: cluster.identity.node,

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
-use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
 use synapsedb_core::version::VersionVector;
@@ -20,8 +19,8 @@ const BLOCKED_MAX: Duration = Duration::from_millis(100);
 
 pub(crate) fn serve(agent: &Arc<Agent>) {
     agent.cluster.peers.serve_json(POSITION, agent, async |agent, _, ()| {
-        let position = agent.replication.position_of(agent.node, ATTEMPT).await;
-        Ok((position.map_err(|error| error.to_string())?.published, agent.state().shards.version))
+        let position = agent.replication.last_commit(ATTEMPT).await;
+        Ok((position.map_err(|error| format!("{error:#}"))?, agent.state().shards.version))
     });
 }
 
@@ -33,8 +32,14 @@ pub(crate) async fn with_owners(agent: &Agent) -> Result<()> {
         None => last.insert((Instant::now(), positions(agent).await?)).1.clone(),
     };
     drop(last);
+    reach(agent, &target).await
+}
+
+/// Waits without a timeout until the apply workers have reached these positions.
+pub(crate) async fn reach(agent: &Agent, target: &VersionVector) -> Result<()> {
+    agent.replication.applied().expedite(target.iter());
     let mut visible = agent.replication.applied().watch_visible();
-    while timeout(BLOCKED_MAX, visible.wait_for(|visible| visible.covers(&target))).await.is_err() {
+    while timeout(BLOCKED_MAX, visible.wait_for(|visible| visible.covers(target))).await.is_err() {
         let client = agent.replication.shared_sql().await?;
         client.query_again(include_str!("sql/end_blockers.sql"), &[]).await?;
     }
@@ -42,6 +47,9 @@ pub(crate) async fn with_owners(agent: &Agent) -> Result<()> {
 }
 
 async fn positions(agent: &Agent) -> Result<VersionVector> {
+    agent.metrics.rounds.inc();
+    // The owners will report at least these transactions, which are thus applied during the round.
+    agent.replication.applied().expedite(agent.replication.spooled().iter());
     let mut states = agent.cluster.raft.watch();
     loop {
         let state = states.borrow_and_update().clone();

@@ -110,6 +110,7 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
 
 /// Waits for the writers that found the gate open, and until the next owner has their rows. Returns the position.
 async fn release(agent: &Agent, transfer: Transfer) -> Result<Lsn> {
+    agent.replication.branches().read_leases.await_end().await;
     await_writers(agent, transfer).await?;
     let position = agent.replication.position_of(agent.node, ATTEMPT).await?;
     let mut target = position.applied;

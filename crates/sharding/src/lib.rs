@@ -4,9 +4,9 @@
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
 //!
-//! **Layers:** `installed` ·
+//! **Layers:** `installed` · `owner` ←
 //! `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
-//! `move_job` · `redundancy` ← `gate` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
+//! `move_job` · `redundancy` ← `gate` · `lease` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
 
 mod agent;
 pub mod api;
@@ -15,8 +15,10 @@ mod catalog;
 mod catch_up;
 mod gate;
 pub mod installed;
+mod lease;
 mod move_job;
 mod notifications;
+mod owner;
 mod placer;
 mod redundancy;
 mod remote;
@@ -62,7 +64,8 @@ pub fn database(
 ) -> Component<Database> {
     let (mut metrics, routing) = (Registry::default(), handle.routing(cluster.raft.database()));
     let agent = Arc::new(Agent::new(cluster, postgres, replication, routing, &mut metrics));
-    let ((relay, tickets), replica) = (handle.serve(&agent), replica::Replica::serve(&agent));
+    let ((relay, tickets, grantor), replica) =
+        (handle.serve(&agent), replica::Replica::serve(&agent));
     report::serve(&agent);
     Component::new(Database(replica.clone())).with_metrics(metrics).with_loop(
         "shard ownership",
@@ -73,6 +76,7 @@ pub fn database(
                 gate::run(&agent),
                 relay.run(),
                 tickets.follow_ddl(),
+                grantor.run(),
                 replica.run(),
                 report::run(&agent),
                 catalog::run(&agent)

@@ -1,13 +1,16 @@
 //! The router's state for one database. It outlasts the database's components, which stop for commands such as
 //! `ALTER DATABASE … RENAME`, and cannot start while the local server is down.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::Analyzer;
+
+use crate::owner::Owner;
 
 #[derive(Default)]
 pub(crate) struct Routing {
@@ -21,6 +24,7 @@ pub(crate) struct Routing {
     pub(crate) channels: Mutex<BTreeSet<Arc<str>>>,
     /// Whether the channels have yet to be announced.
     pub(crate) must_announce: AtomicBool,
+    owners: Mutex<BTreeMap<NodeId, Arc<Owner>>>,
 }
 
 impl Routing {
@@ -30,6 +34,10 @@ impl Routing {
             (0, _) => Arc::new(Catalog { partial: Some(Arc::default()), ..Catalog::default() }),
             (_, catalog) => catalog,
         })
+    }
+
+    pub(crate) fn owner(&self, node: NodeId) -> Arc<Owner> {
+        self.owners.lock().entry(node).or_default().clone()
     }
 
     pub(crate) fn register(&self, channel: &str) -> Arc<str> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
@@ -19,7 +20,9 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::agent::{self, ATTEMPT, Agent, CatalogText};
+use crate::lease::{self, Grantor};
 use crate::notifications::Relay;
+use crate::owner::{Grant, Ownership};
 use crate::redundancy::Redundancy;
 use crate::remote::export::Output;
 use crate::remote::ticket::{self, Action, Tickets};
@@ -41,6 +44,7 @@ struct Shared {
     /// The relays of the databases whose components run.
     relays: Mutex<BTreeMap<DatabaseId, Weak<Relay>>>,
     tickets: Mutex<BTreeMap<DatabaseId, Weak<Tickets>>>,
+    grantors: Mutex<BTreeMap<DatabaseId, Weak<Grantor>>>,
     data_dir: Option<PathBuf>,
     /// The router's workers have event loops of their own.
     runtime: tokio::runtime::Handle,
@@ -54,13 +58,14 @@ impl Handle {
             additional: Mutex::default(),
             relays: Mutex::default(),
             tickets: Mutex::default(),
+            grantors: Mutex::default(),
             data_dir,
             runtime: tokio::runtime::Handle::current(),
         }))
     }
 
     /// Serves a database whose components are starting.
-    pub(crate) fn serve(&self, agent: &Arc<Agent>) -> (Arc<Relay>, Arc<Tickets>) {
+    pub(crate) fn serve(&self, agent: &Arc<Agent>) -> (Arc<Relay>, Arc<Tickets>, Arc<Grantor>) {
         catch_up::serve(agent);
         agent.cluster.peers.serve_json(CATCH_UP, agent, async |agent, _, request| {
             respond(&agent, request).await.map_err(|error| format!("{error:#}"))
@@ -69,7 +74,9 @@ impl Handle {
         self.0.tickets.lock().insert(agent.database, Arc::downgrade(&tickets));
         let relay = Relay::serve(agent);
         self.0.relays.lock().insert(agent.database, Arc::downgrade(&relay));
-        (relay, tickets)
+        let grantor = Grantor::serve(agent);
+        self.0.grantors.lock().insert(agent.database, Arc::downgrade(&grantor));
+        (relay, tickets, grantor)
     }
 
     pub(crate) fn routing(&self, database: DatabaseId) -> Arc<Routing> {
@@ -97,6 +104,7 @@ impl Handle {
             });
             self.0.relays.lock().retain(|_, relay| relay.strong_count() > 0);
             self.0.tickets.lock().retain(|_, tickets| tickets.strong_count() > 0);
+            self.0.grantors.lock().retain(|_, grantor| grantor.strong_count() > 0);
             if states.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -125,6 +133,23 @@ impl Handle {
         let catalogs =
             additional.values().chain([&self.0.main]).filter_map(|routing| routing.catalog());
         Redundancy::of(&self.0.cluster, catalogs.filter_map(|catalog| catalog.partial.clone()))
+    }
+
+    async fn request_lease(
+        self,
+        database: DatabaseId,
+        node: NodeId,
+        ownership: Ownership,
+    ) -> Result<Grant> {
+        if node != self.0.cluster.identity.node {
+            let peers = self.0.cluster.peers.of_database(database);
+            return peers.call_json(node, lease::GRANT, &ownership, ATTEMPT).await;
+        }
+        let grantor = self.0.grantors.lock().get(&database).and_then(Weak::upgrade);
+        grantor
+            .context("the replication of the database is not running")?
+            .grant(node, ownership)
+            .await
     }
 
     async fn request(self, database: DatabaseId, node: NodeId) -> Result<Arc<Catalog>> {
@@ -160,9 +185,52 @@ impl ShardService for Handle {
         self.routing(database).catalog()
     }
 
-    fn catch_up(&self, database: DatabaseId, node: NodeId) -> BoxFuture<'_, Result<Arc<Catalog>>> {
-        let task = self.0.runtime.spawn(self.clone().request(database, node));
+    fn catch_up_to(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+        time: Instant,
+    ) -> BoxFuture<'_, Result<Arc<Catalog>>> {
+        let owner = self.routing(database).owner(node);
+        if let Some(result) = owner.result_after(time) {
+            return Box::pin(std::future::ready(result));
+        }
+        let request = self.clone().request(database, node);
+        let task = self.0.runtime.spawn(async move { owner.catch_up(time, request).await });
         Box::pin(async move { task.await.context("the agent is stopping")? })
+    }
+
+    fn leased_shards(
+        &self,
+        database: DatabaseId,
+        node: NodeId,
+        catalog: &Arc<Catalog>,
+    ) -> ShardSet {
+        let (routing, state) = (self.routing(database), self.0.cluster.raft.state());
+        let (digest, current) = routing.analyzed.lock().clone();
+        let Some(map) = state.shards_in(database).filter(|_| Arc::ptr_eq(catalog, &current)) else {
+            return ShardSet::default();
+        };
+        let (owner, ownership) = (routing.owner(node), (state.epoch, map.version));
+        let (shards, must_renew) = owner.use_lease(ownership, digest);
+        if must_renew {
+            let request = self.clone().request_lease(database, node, ownership);
+            self.0.runtime.spawn(async move { owner.renew_lease(ownership, request).await });
+        }
+        shards
+    }
+
+    fn start_catch_up(&self, database: DatabaseId, node: NodeId) -> Arc<()> {
+        let owner = self.routing(database).owner(node);
+        let (delay, transaction) = (owner.schedule(), owner.transactions.clone());
+        if let Some(delay) = delay {
+            let request = self.clone().request(database, node);
+            self.0.runtime.spawn(async move {
+                delay.await;
+                drop(owner.catch_up(Instant::now(), request).await);
+            });
+        }
+        transaction
     }
 
     fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str> {

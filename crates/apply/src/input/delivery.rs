@@ -35,6 +35,12 @@ impl Input<'_> {
         Ok(())
     }
 
+    /// Whether the transaction may be started without a wait. If so, it counts as started.
+    pub(crate) fn try_deliver(&self, header: &Header) -> bool {
+        self.delivery(header) == Delivery::Deliver
+            && self.recent.terms.snapshot_limit.try_start(self.source.origin, header.commit_lsn)
+    }
+
     /// Whether the transaction may be applied now.
     pub(crate) fn delivery(&self, header: &Header) -> Delivery {
         let point = TransactionPoint {

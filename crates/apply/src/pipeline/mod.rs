@@ -272,10 +272,13 @@ impl<'a> Pipeline<'a> {
     /// Waits until the transaction may be applied. Only then is it known which duplicates the transaction had seen.
     pub(crate) async fn await_delivery(&mut self, header: &mut Header) -> ApplyResult<()> {
         let mut visible = self.recent.node.applied.watch_visible();
-        let origin = self.source.origin;
+        let (origin, limit) = (self.source.origin, &self.recent.terms.snapshot_limit);
         loop {
             visible.borrow_and_update();
             match self.input.delivery(header) {
+                Delivery::Deliver if !limit.try_start(origin, header.commit_lsn) => {
+                    self.wait(limit.allowed(origin, header.commit_lsn)).await?;
+                }
                 Delivery::Deliver => {
                     self.recent.duplicates.complete(origin, header);
                     self.recent.node.activity.flowing(origin);
@@ -297,6 +300,7 @@ impl<'a> Pipeline<'a> {
                 }
                 Delivery::AwaitOrigin { origin: cause, lsn } => {
                     self.recent.node.activity.waiting_for(origin, cause, lsn);
+                    self.recent.node.applied.expedite([(cause, lsn)]);
                     self.wait(visible.changed()).await?.transpose()?;
                 }
                 Delivery::AwaitClock { us } => {

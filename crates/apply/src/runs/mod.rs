@@ -14,12 +14,13 @@ mod mode;
 mod procedure;
 mod procedure_cache;
 mod run;
+mod skipped;
 
 use std::sync::Arc;
 
 use synapsedb_core::change::{Change, Value};
-use synapsedb_core::delivery::Delivery;
 use synapsedb_core::history::WriteScope;
+use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_replica::placement::filter::Disposition;
@@ -39,6 +40,7 @@ use mode::RunMode;
 use procedure::{Procedure, ProcedureForm, STATEMENTS_MAX, TransactionShape};
 use procedure_cache::{ProcedureCache, ProcedureLookup};
 use run::{Run, Statement};
+use skipped::SkippedTransactions;
 
 /// The most tables that a transaction in a run can change.
 const TABLES_MAX: usize = 8;
@@ -51,6 +53,7 @@ pub(crate) struct RunWriter {
     procedures: ProcedureCache,
     /// The run that is being collected.
     run: Option<Run>,
+    skipped: SkippedTransactions,
     mode: RunMode,
 }
 
@@ -69,7 +72,12 @@ impl RunWriter {
 
     /// Whether no run is being collected.
     pub(crate) fn is_empty(&self) -> bool {
-        self.run.is_none()
+        self.run.is_none() && self.skipped.is_empty()
+    }
+
+    /// The last transaction that was skipped without a commit of its own.
+    pub(crate) fn last_skipped(&self) -> Lsn {
+        self.skipped.last
     }
 
     /// Evicts all procedures.
@@ -79,7 +87,7 @@ impl RunWriter {
 
     /// Discards the collected run, and the procedures whose calls were not prepared.
     pub(crate) fn abort(&mut self, unprepared: &[String]) {
-        self.run = None;
+        (self.run, self.skipped) = Default::default();
         self.procedures.evict_calls(unprepared);
     }
 
@@ -96,16 +104,22 @@ impl RunWriter {
         let Some(mut header) = frame.header().filter(|_| whole) else {
             return Ok(Offer::Declined);
         };
+        if !pipeline.input.try_deliver(&header) {
+            self.send(pipeline).await?;
+            pipeline.await_delivery(&mut header.clone()).await?;
+        }
         // A dependency of the transaction may have just changed a table.
-        if !matches!(pipeline.input.delivery(&header), Delivery::Deliver)
-            || pipeline.catalog_has_changed()
-        {
+        if pipeline.catalog_has_changed() {
             return Ok(Offer::Declined);
         }
         pipeline.recent.duplicates.complete(pipeline.source.origin, &mut header);
         let Some((statements, settings)) = statements(&pipeline.plans, frame) else {
             return Ok(Offer::Declined);
         };
+        if statements.is_empty() {
+            return self.skip(pipeline, &header).await;
+        }
+        self.skipped.merge(pipeline);
         let continues =
             |run: &Run| run.procedure.shape.has(&statements) && run.settings == settings;
         if !self.run.as_ref().is_some_and(continues) {
@@ -142,8 +156,28 @@ impl RunWriter {
         Ok(Offer::Taken)
     }
 
-    /// Sends the run that is being collected, if any.
+    /// Sends the transactions that have been collected, if any.
     pub(crate) async fn send(&mut self, pipeline: &mut Pipeline<'_>) -> ApplyResult<()> {
+        self.send_run(pipeline).await?;
+        self.skipped.send(pipeline)
+    }
+
+    /// Takes a transaction that changes only the shards of other nodes.
+    async fn skip(&mut self, pipeline: &mut Pipeline<'_>, header: &Header) -> ApplyResult<Offer> {
+        if self.mode.is_ungrouped(header.commit_lsn) {
+            return Ok(Offer::Declined);
+        }
+        self.skipped.push(pipeline, header);
+        if let Some(run) = &mut self.run {
+            run.skip(header, pipeline.recent.node.config.apply_group_max);
+        }
+        if self.skipped.is_full() {
+            self.send(pipeline).await?;
+        }
+        Ok(Offer::Taken)
+    }
+
+    async fn send_run(&mut self, pipeline: &mut Pipeline<'_>) -> ApplyResult<()> {
         let Some(run) = self.run.take().filter(|run| run.transactions > 0) else {
             return Ok(());
         };
@@ -278,7 +312,7 @@ async fn create_procedure(pipeline: &mut Pipeline<'_>, procedure: &Procedure) ->
 }
 
 /// The statements of a transaction and the settings that they need, if all its tables have plans and it does nothing
-/// unusual.
+/// unusual. There are none if all its rows are skipped.
 fn statements<'f>(
     cache: &PlanCache,
     frame: &'f Frame,
@@ -286,7 +320,7 @@ fn statements<'f>(
     let (mut last_settings, mut used_settings) = (None, None);
     let mut statements = Vec::with_capacity(TABLES_MAX);
     let mut plans: [(u32, usize); TABLES_MAX] = [(0, 0); TABLES_MAX];
-    let mut named = 0;
+    let (mut named, mut has_skipped) = (0, false);
     for raw in frame.message_slices() {
         if raw.first() == Some(&b'R') {
             let (Some(plan), Some(place)) = (cache.known(raw), plans.get_mut(named)) else {
@@ -316,7 +350,10 @@ fn statements<'f>(
         let (_, plan) = *plan?;
         match cache[plan].filter.as_ref().map(|filter| filter.disposition(&change)) {
             Some(Disposition::Replace { .. } | Disposition::Archive) => return None,
-            Some(Disposition::Skip) => continue,
+            Some(Disposition::Skip) => {
+                has_skipped = true;
+                continue;
+            }
             Some(Disposition::Apply) | None => {}
         }
         let fits = width.is_none_or(|width| width == cache[plan].width());
@@ -336,5 +373,5 @@ fn statements<'f>(
         Some(raw) => Some(WriterSettings::decode(raw)?),
         None => None,
     };
-    (!statements.is_empty()).then_some((statements, settings))
+    (has_skipped || !statements.is_empty()).then_some((statements, settings))
 }

@@ -207,6 +207,13 @@ impl Run {
         Ok(true)
     }
 
+    /// Counts a skipped transaction toward the last group, whose writers are searched among consecutive transactions.
+    pub(super) fn skip(&mut self, header: &Header, group_max: usize) {
+        if !self.group.takes(header.commit_time, group_max) {
+            self.group = Group::default();
+        }
+    }
+
     /// Adds the rows of a transaction, and returns whether it needs its own group; `None` if they cannot be added.
     fn push_rows(&mut self, statements: &[Statement<'_>], plans: &[Plan]) -> Result<Option<bool>> {
         let mut alone = false;

@@ -112,11 +112,13 @@ impl<'a> ApplyWorker<'a> {
     /// Applies a failed transaction row by row. A failed run is first repeated without groups, so that the failed
     /// transaction is the first that is not applied.
     async fn handle_failure(&mut self, failure: Failure) -> ApplyResult<()> {
-        if failure.run
-            && !self.runs.mode().is_ungrouped(failure.commit_lsn)
-            && failure.may_be_due_to_grouping()
+        let skipped = self.runs.last_skipped();
+        if skipped > self.recent.node.applied.visible().get(self.source.origin)
+            || failure.run
+                && !self.runs.mode().is_ungrouped(failure.commit_lsn)
+                && failure.may_be_due_to_grouping()
         {
-            let through = self.pipeline.input.sent();
+            let through = self.pipeline.input.sent().max(skipped);
             self.recover().await?;
             self.runs.mode().ungroup_through(through);
             return Ok(());
@@ -249,17 +251,20 @@ impl<'a> ApplyWorker<'a> {
 
     /// An origin whose commits wait for a quorum sends each transaction immediately. Those commits do not wait for the
     /// apply, so transactions gather here instead and are applied in groups. An idle stream is not delayed,
-    /// and neither is any stream while votes may wait for it.
+    /// and neither is any stream while votes may wait for it, or a transaction does.
     async fn let_transactions_gather(&mut self) -> ApplyResult<()> {
         let node = &self.recent.node;
         let until = self.resumed + Duration::from_millis(node.config.gather_max_ms);
         if self.pipeline.input.is_between_transactions()
             && node.activity.awaits_disk_only(self.source.origin)
             && !self.recent.branches.are_in_use()
-            && !node.has_shard_owners()
         {
             while Instant::now() < until {
-                self.pipeline.wait(tokio::time::sleep_until(until)).await?;
+                let awaited =
+                    node.applied.awaited_after(self.source.origin, self.pipeline.input.sent());
+                if self.pipeline.wait(tokio::time::timeout_at(until, awaited)).await?.is_some() {
+                    break;
+                }
             }
         }
         Ok(())

@@ -10,6 +10,8 @@ pub mod node;
 #[cfg(test)]
 mod plain;
 pub mod replica;
+#[cfg(test)]
+mod shards;
 pub mod statement;
 #[cfg(test)]
 mod tests;

@@ -95,6 +95,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         sharding::SHARD_TRIGGERS,
         sharding::DISTRIBUTE,
         sharding::ROW_LOCKS,
+        sharding::READ_LEASES,
         publisher::PUBLICATIONS,
         ha::SCHEDULERS,
         large_objects::LARGE_OBJECTS,

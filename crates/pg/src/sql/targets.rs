@@ -9,6 +9,8 @@ use super::tokens::Tokens;
 
 /// How deeply parentheses around conditions are followed.
 const DEPTH_MAX: u32 = 16;
+/// The longest statement that can count as confined.
+const CONFINED_TOKENS_MAX: usize = 1024;
 /// The casts that change no value of a key.
 const CASTS: &[&str] =
     &["smallint", "int", "integer", "bigint", "int2", "int4", "int8", "text", "varchar", "uuid"];
@@ -25,6 +27,34 @@ const CLAUSES: &[&str] = &[
     "for",
     "returning",
     "into",
+];
+
+/// The tokens that can involve further rows or user code, or that are not ordinary columns.
+const UNCONFINED: &[&str] = &[
+    "select",
+    "table",
+    "with",
+    "join",
+    "union",
+    "intersect",
+    "except",
+    "using",
+    "for",
+    "on",
+    "over",
+    "user",
+    "current_user",
+    "current_role",
+    "session_user",
+    "xmin",
+    "xmax",
+    "ctid",
+    ":",
+];
+/// The keywords and built-in functions that can precede a parenthesis in a confined statement.
+const CONFINED_CALLS: &[&str] = &[
+    "select", "where", "and", "or", "not", "in", "values", "coalesce", "nullif", "greatest",
+    "least", "count", "sum", "min", "max", "avg", "now",
 ];
 
 /// A constant in a statement.
@@ -72,6 +102,64 @@ pub fn written(statement: &[u8]) -> Option<Target> {
     let columns =
         named.filter_map(|(name, value)| Some((tokens.name(name.start)?, vec![value?]))).collect();
     Some(Target { table, columns, row: Vec::new() })
+}
+
+/// A statement that names no rows other than those of its target, and calls no routine.
+#[derive(Debug)]
+pub struct Confined {
+    /// The rows. A column that the statement assigns has no condition.
+    pub target: Target,
+    /// Whether it is an INSERT, UPDATE or DELETE.
+    pub writes: bool,
+}
+
+/// Recognizes a SELECT, UPDATE or DELETE on one table, and an INSERT of one row. `None` for anything in doubt.
+pub fn confined(statement: &[u8]) -> Option<Confined> {
+    let tokens = Tokens::of(statement);
+    let (all, verb) = (0..tokens.len(), tokens.name(0)?);
+    let start = match verb.as_str() {
+        "select" => clause(&tokens, all.clone(), "from").start,
+        "update" => 1,
+        "insert" | "delete" => 2,
+        _ => return None,
+    };
+    let (table, after) = relation(&tokens, start)?;
+    let is_doubtful = |at: usize| match tokens.span(at, at + 1) {
+        b"(" => {
+            tokens.name(at - 1).is_some()
+                && !tokens.is(at - 1, CONFINED_CALLS)
+                && (at != after || verb != "insert")
+        }
+        // Another use could determine the type of the parameter.
+        parameter @ [b'$', ..] => (0..at).any(|other| tokens.span(other, other + 1) == parameter),
+        [b'0', b'0'..=b'9', ..] | [b'u' | b'U', b'&', ..] => true,
+        _ => {
+            tokens.is(at, UNCONFINED) || at + 1 != start && tokens.is(at, &["from", "into", "only"])
+        }
+    };
+    if tokens.len() > CONFINED_TOKENS_MAX
+        || statement.contains(&b'\\')
+        || (1..all.end).any(is_doubtful)
+    {
+        return None;
+    }
+    if verb == "insert" {
+        let values = tokens.top_level(after).find(|at| tokens.is(*at, &["values"]))?;
+        let end = list(&tokens, values + 1).last()?.end + 1;
+        (end == all.end || tokens.is(end, &["returning"])).then_some(())?;
+        return Some(Confined { target: written(statement)?, writes: true });
+    }
+    let (next, alias) =
+        ([if verb == "update" { "set" } else { "where" }], tokens.skip(after, &["as"]));
+    (tokens.is(after, &next) || tokens.name(alias).is_some() && tokens.is(alias + 1, &next))
+        .then_some(())?;
+    let condition = clause(&tokens, after..all.end, "where");
+    let mut columns = conditions(&tokens, condition.clone(), &|_| true, 0);
+    // A qualifier can only name the table, but the SET list may assign any column that it mentions.
+    for name in (after..condition.start).filter_map(|at| tokens.name(at)) {
+        columns.retain(|(column, _)| *column != name);
+    }
+    Some(Confined { target: Target { table, columns, row: Vec::new() }, writes: verb != "select" })
 }
 
 /// What the locking clauses of a statement may lock. The result includes names that are not tables.
@@ -242,6 +330,50 @@ fn value(tokens: &Tokens<'_>, Range { start, mut end }: Range<usize>) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn confined_statements_name_only_rows_of_their_key() {
+        let has_key = |sql: &str| {
+            confined(sql.as_bytes())
+                .is_some_and(|it| it.target.columns.iter().any(|(name, _)| name == "k"))
+        };
+        for sql in [
+            "select v from t where k = $1",
+            "select count(*), x.v from public.t as x where (x.k in (1, 2) and v > 0) group by 2 limit 1",
+            "update t set v = v + 1 where k = 'a' returning *",
+            "delete from t where k = -1",
+            "insert into t (v, k) values (now(), $1) returning v",
+        ] {
+            assert!(has_key(sql), "{sql}");
+        }
+        for sql in [
+            "select f(v) from t where k = 1",
+            "select \"f\"(v) from t where k = 1",
+            "select (select 1 from u) from t where k = 1",
+            "select v from t where k = 1 and v in (table u)",
+            "select v from t, u where k = 1",
+            "select v from t natural join u where k = 1",
+            "select v from t x (v, k) where k = 1",
+            "select v from t() where k = 1",
+            "select v from t where k = 1 or true",
+            "select v from t where v between 0 and k = 1",
+            "select v from t where k = 1 union values (1)",
+            "select v from t where k = 1 for update",
+            "select v from t where v = $1 and k = $1",
+            "select v::d, cast(v as d) from t where k = 1",
+            "select v into u from t where k = 1",
+            "update t set k = 2 where k = 1",
+            "update t set v = 1 from u where k = 1",
+            "delete from t using u where k = 1",
+            "insert into t (k) values (1), (2)",
+            "insert into t (k) values (1) on conflict (k) do update set k = 2",
+            "with t as (table u) select v from t where k = 1",
+            "select",
+            "insert (",
+        ] {
+            assert!(!has_key(sql), "{sql}");
+        }
+    }
 
     #[test]
     fn only_implied_conditions_narrow_a_lock() {

@@ -611,6 +611,9 @@ impl<'a> Publisher<'a> {
     fn commit(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<()> {
         self.batcher.reset_messages();
         self.stamp()?;
+        if let OpenTransaction::Local { header, .. } = &self.open {
+            self.recent.own_commits.decoded(header.xid, header.commit_time, end_lsn);
+        }
         match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
             OpenTransaction::Local { header, spooled: true } => {
                 self.recent.own_commits.committed(header.commit_lsn, header.xid);

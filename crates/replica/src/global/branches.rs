@@ -18,6 +18,7 @@ use synapsedb_core::two_phase::{Branch, DecisionLog, Gid, Status, Vote};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::read_leases::ReadLeases;
 use crate::this_node::ThisNode;
 
 /// How long after its last global transaction a node still avoids batching delays.
@@ -78,6 +79,7 @@ struct Entry {
     refusal: Option<CommitFailure>,
     /// Whether the coordinator, on this node, has given up without proposing a commit.
     is_abandoned: bool,
+    is_substitute: bool,
     created: Instant,
     vote_time: Duration,
     /// When the current timeout period started, and the vote's progress and the number of publishers at that time.
@@ -95,6 +97,7 @@ impl Default for Entry {
             worker: None,
             refusal: None,
             is_abandoned: false,
+            is_substitute: false,
             created: now,
             vote_time: Duration::ZERO,
             period: (now, 0, 0),
@@ -118,6 +121,10 @@ pub struct Branches {
     /// The transactions that this node has committed for publishing and not decoded yet, by transaction ID.
     published: Mutex<BTreeMap<u32, (Gid, Timestamp)>>,
     last_use_ms: AtomicU64,
+    /// How many transactions of other nodes this node has started to commit as a substitute publisher.
+    substitutions: AtomicU64,
+    /// A vote waits for their end.
+    pub read_leases: ReadLeases,
 }
 
 impl Branches {
@@ -132,6 +139,8 @@ impl Branches {
             released: watch::Sender::default(),
             published: Mutex::default(),
             last_use_ms: AtomicU64::new(0),
+            substitutions: AtomicU64::new(0),
+            read_leases: ReadLeases::default(),
         }
     }
 
@@ -144,6 +153,13 @@ impl Branches {
     /// Whether no global transaction has a branch.
     pub fn is_empty(&self) -> bool {
         self.entries.lock().is_empty()
+    }
+
+    /// How often this node has committed as a substitute publisher; `None` while it is doing so.
+    pub fn substitutions(&self) -> Option<u64> {
+        let entries = self.entries.lock();
+        let is_settled = entries.values().all(|entry| !entry.is_substitute);
+        is_settled.then(|| self.substitutions.load(Ordering::Relaxed))
     }
 
     /// Whether the transaction has a branch.
@@ -338,7 +354,11 @@ impl Branches {
         let mut is_started = false;
         for effect in effects {
             let finish = match effect {
-                Effect::Publish(time) => Finish::Publish(time),
+                Effect::Publish(time) => {
+                    entry.is_substitute = gid.origin() != self.node.identity.node;
+                    self.substitutions.fetch_add(entry.is_substitute.into(), Ordering::Relaxed);
+                    Finish::Publish(time)
+                }
                 Effect::RollbackPrepared => Finish::RollBack,
                 Effect::StartVote => {
                     (is_started, entry.activity) =

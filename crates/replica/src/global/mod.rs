@@ -3,4 +3,5 @@
 
 pub mod branches;
 pub mod copy;
+pub mod read_leases;
 pub mod server;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client::Client;
 
 use crate::queries;
@@ -21,6 +22,8 @@ use crate::this_node::ThisNode;
 const RECENT_MAX: usize = 1 << 16;
 /// How many commits one query checks.
 const LOOK_MAX: usize = 4096;
+/// How many commits [`OwnCommits::end_of`] can find.
+const DECODED_MAX: usize = 1024;
 /// The interval between checks of a commit that is not visible.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -28,6 +31,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub struct OwnCommits {
     recent: Mutex<VecDeque<(Lsn, u32)>>,
+    /// The ID, time and end of the last local commits, including those that published nothing.
+    decoded: Mutex<VecDeque<(u32, Timestamp, Lsn)>>,
     /// Locked for one query at a time, never for a wait: the publisher uses it too, and a synchronous commit becomes
     /// visible only when the publisher has confirmed it.
     session: tokio::sync::Mutex<Option<Arc<Client>>>,
@@ -41,6 +46,26 @@ impl OwnCommits {
             recent.pop_front();
         }
         recent.push_back((lsn, xid));
+    }
+
+    /// Records that the publisher has read a local commit, whether or not it was published.
+    pub fn decoded(&self, xid: u32, time: Timestamp, end: Lsn) {
+        let mut decoded = self.decoded.lock();
+        decoded.truncate(DECODED_MAX - 1);
+        decoded.push_front((xid, time, end));
+    }
+
+    /// Where a recent commit ends in the WAL, if the publisher has read it. The time tells reused IDs apart.
+    pub fn end_of(&self, xid: u32, time: Timestamp) -> Option<Lsn> {
+        self.decoded.lock().iter().find(|it| (it.0, it.1) == (xid, time)).map(|it| it.2)
+    }
+
+    /// Removes the leading commits that a snapshot shows.
+    pub fn note_snapshot(&self, is_visible: impl Fn(u32) -> bool) {
+        let mut recent = self.recent.lock();
+        while recent.front().is_some_and(|(_, xid)| is_visible(*xid)) {
+            recent.pop_front();
+        }
     }
 
     /// Whether all commits of this node through `lsn` are known to be visible.

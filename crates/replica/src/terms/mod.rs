@@ -6,7 +6,7 @@
 
 pub mod changes;
 mod confirmed;
-pub(crate) mod limit;
+pub mod limit;
 pub mod marker;
 pub mod rows;
 pub mod scan;

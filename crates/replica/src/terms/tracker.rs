@@ -59,6 +59,8 @@ pub struct TermTracker {
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
     /// Pauses the apply workers during a revert.
     pub limit: ApplyLimit,
+    /// Pauses them for a cross-shard read. It counts only transactions whose dependencies are applied.
+    pub snapshot_limit: ApplyLimit,
     /// Whether this node's own data contains orphans.
     pub own: watch::Sender<OwnState>,
     /// The GIDs of users' transactions that were prepared here in a term that has ended.
@@ -78,6 +80,7 @@ impl TermTracker {
             replicated: AtomicU64::new(0),
             scans: Mutex::default(),
             limit: ApplyLimit::default(),
+            snapshot_limit: ApplyLimit::default(),
             own: watch::Sender::default(),
             stranded: watch::Sender::default(),
             resolved: watch::Sender::default(),

@@ -23,6 +23,7 @@ struct ConflictLabels {
 pub struct Metrics {
     pub published_transactions: Counter,
     pub spool_syncs: Counter,
+    pub position_flushes: Counter,
     pub stream_messages: Counter,
     pub served_bytes: Counter,
     pub fetched_bytes: Counter,
@@ -60,6 +61,7 @@ impl Metrics {
             &metrics.published_transactions,
         );
         add("spool_syncs", "Syncs of spools to disk", &metrics.spool_syncs);
+        add("position_flushes", "WAL flushes for shard owners", &metrics.position_flushes);
         add(
             "stream_messages",
             "Batches of transactions, acknowledgments and keepalives sent to peers",

@@ -23,6 +23,7 @@ pub type FramePosition = (Lsn, u64);
 #[derive(Clone, Default)]
 pub struct AppliedPositions {
     visible: Arc<watch::Sender<VersionVector>>,
+    awaited: Arc<watch::Sender<VersionVector>>,
     durable: Arc<watch::Sender<Option<VersionVector>>>,
     partial: Arc<Mutex<BTreeMap<NodeId, FramePosition>>>,
     /// The position of each origin's last DDL.
@@ -49,6 +50,18 @@ impl AppliedPositions {
     /// Notified at every change of [`AppliedPositions::visible`].
     pub fn watch_visible(&self) -> watch::Receiver<VersionVector> {
         self.visible.subscribe()
+    }
+
+    /// Reports that a task waits for these positions, so that the apply workers do not let transactions gather.
+    pub fn expedite(&self, target: impl IntoIterator<Item = (NodeId, Lsn)>) {
+        self.awaited.send_if_modified(|awaited| {
+            target.into_iter().filter(|(origin, lsn)| awaited.advance(*origin, *lsn)).count() > 0
+        });
+    }
+
+    /// Returns when a task waits for a transaction of `origin` after `lsn`.
+    pub async fn awaited_after(&self, origin: NodeId, lsn: Lsn) {
+        drop(self.awaited.subscribe().wait_for(|awaited| awaited.get(origin) > lsn).await);
     }
 
     /// The durable position of every origin. Peers need not retain earlier transactions for this node.

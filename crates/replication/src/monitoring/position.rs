@@ -23,6 +23,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Subsystems;
+use super::last_commit::LastCommit;
 
 /// The service that returns this node's position.
 const POSITION: &str = "replication.position";
@@ -44,11 +45,16 @@ struct WaitRequest {
 pub(crate) struct PositionSession {
     session: Mutex<Option<Arc<Client>>>,
     runtime: runtime::Handle,
+    pub(super) last_commit: LastCommit,
 }
 
 impl PositionSession {
     pub(crate) fn new() -> Self {
-        Self { session: Mutex::new(None), runtime: runtime::Handle::current() }
+        Self {
+            session: Mutex::new(None),
+            runtime: runtime::Handle::current(),
+            last_commit: LastCommit::default(),
+        }
     }
 }
 
@@ -164,6 +170,7 @@ async fn reach(
 ) -> Result<(), PositionError> {
     let recent = &parts.recent;
     let here = recent.node.identity.node;
+    recent.node.applied.expedite(target.iter().filter(|_| recent.node.has_shard_owners()));
     let waited = timeout(within, async {
         let mut visible = recent.node.applied.watch_visible();
         let covered = |visible: &VersionVector| lacking(here, target, visible).is_none();

@@ -143,7 +143,7 @@ impl Reverter<'_> {
         let tables =
             AffectedRows::of_orphans(&client, &self.spool, &self.orphans().await?).await?.tables();
 
-        let pause = recent.terms.limit.pause();
+        let pause = recent.terms.limit.pause().context("another revert is in progress")?;
         let mut contains = pause.allow(&VersionVector::new());
         contains.advance(here, self.published(here).await?);
         let mut snapshot = Snapshot::open(recent, primary, tables.clone(), contains).await?;

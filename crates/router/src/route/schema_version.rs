@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use synapsedb_cluster::postgres::schema_changes::SchemaChange;
+use synapsedb_cluster::runtime::tick::lease_clock_ms;
 use synapsedb_core::ids::NodeId;
 use tokio::time::{sleep, timeout};
 
@@ -22,12 +23,15 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_millis(20);
 /// When the last announcement is repeated. A commit can be decoded before it is visible, and a call can fail.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// Twice the time within which roles are replicated.
+const RECENT_MS: u64 = 2000;
 
 /// Counts the changes in all databases of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct SchemaVersion {
     relations: AtomicU64,
     routines: AtomicU64,
+    changed_ms: AtomicU64,
 }
 
 impl SchemaVersion {
@@ -41,7 +45,13 @@ impl SchemaVersion {
         self.routines.load(Ordering::Acquire)
     }
 
+    /// Whether a change of roles may not have reached the other nodes yet.
+    pub(crate) fn is_recent(&self) -> bool {
+        lease_clock_ms() < self.changed_ms.load(Ordering::Acquire) + RECENT_MS
+    }
+
     pub(crate) fn advance(&self, change: SchemaChange) {
+        self.changed_ms.store(lease_clock_ms(), Ordering::Release);
         self.relations.fetch_add(1, Ordering::AcqRel);
         self.routines.fetch_add(u64::from(change == SchemaChange::Routines), Ordering::AcqRel);
     }

@@ -68,6 +68,8 @@ pub(crate) struct Connection {
     pub(crate) starts_global: bool,
     /// Its initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
+    /// It is `read committed`.
+    pub(crate) starts_read_committed: bool,
     pub(crate) sequence_function: Option<u32>,
     pub(crate) residue: Option<Residue>,
     /// Exempts the connection from the size of its pool while a pinned session has it.
@@ -185,6 +187,7 @@ impl Connection {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
+                self.starts_read_committed = column(1) == Some("read committed");
                 self.sequence_function = column(2).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
@@ -481,6 +484,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         routine_plans: RoutinePlans::None,
         starts_global: false,
         starts_serializable: false,
+        starts_read_committed: false,
         sequence_function: None,
         residue: None,
         exemption: None,

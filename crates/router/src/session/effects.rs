@@ -166,6 +166,15 @@ impl SessionEffects {
         }
     }
 
+    /// Whether a transaction block on a node must be preceded by [`Self::prepare`].
+    pub(super) fn is_due_on(&mut self, worker: &Worker, node: NodeId) -> bool {
+        self.select(node);
+        let snapshot = self.catalog.snapshot();
+        snapshot.staleness(&worker.schema) == Staleness::Routines
+            || snapshot.is_due(&worker.schema, worker.catalog_age_max())
+                && !self.catalog.is_validating()
+    }
+
     /// A validation applies only to the request that has waited for it.
     pub(super) fn expire_validation(&mut self) {
         self.is_validated = false;

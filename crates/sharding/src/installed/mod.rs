@@ -34,5 +34,7 @@ pub const TABLE_RULES: Script =
     ("the validation of partially stored tables", include_str!("table_rules.sql"));
 pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));
 pub const ROW_LOCKS: Script = ("the row locks across shard owners", include_str!("row_locks.sql"));
+pub const READ_LEASES: Script =
+    ("the read leases of shard owners", include_str!("read_leases.sql"));
 pub const STARTUP_SHARD_TRIGGERS: Script =
     ("the triggers of distributed tables", include_str!("startup_shard_triggers.sql"));

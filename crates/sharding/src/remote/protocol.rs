@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 use synapsedb_core::shard::ShardSet;
+use synapsedb_core::version::VersionVector;
 
 pub(super) const SERVICE: &str = "shards.session";
 
@@ -16,6 +17,11 @@ pub(super) enum Command {
     HoldCommits,
     /// Catches up with all owners, and takes the snapshot for the following branches.
     Snapshot,
+    /// While commits are held, pauses the apply workers. Returns the node's positions as JSON, or no row if it is busy.
+    PauseApply,
+    /// Applies the transactions through these positions, and takes the snapshot.
+    SnapshotAt(VersionVector),
+    /// Also resumes the apply workers.
     ReleaseCommits,
     /// Calls `synapsedb.run_branch()`, with a new snapshot if there is none.
     Run(String, ShardSet),

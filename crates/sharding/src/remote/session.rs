@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::peers::messages::{read_json, write_json};
 use synapsedb_cluster::postgres::settings;
 use synapsedb_core::shard::ShardSet;
+use synapsedb_core::version::VersionVector;
 use synapsedb_pg::conn::Connection;
 use synapsedb_pg::quote;
 use synapsedb_pg::wire::backend::{self, ServerError};
@@ -15,6 +16,7 @@ use synapsedb_pg::wire::frontend;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
+use super::cut::Cut;
 use super::protocol::{Command, Failure, Response};
 use crate::agent::{ATTEMPT, Agent};
 use crate::catch_up;
@@ -34,6 +36,7 @@ struct Session {
     connection: Connection,
     roles: BTreeSet<String>,
     in_transaction: bool,
+    cut: Option<Cut>,
     /// How long the next command may take to arrive.
     patience: Duration,
 }
@@ -57,6 +60,7 @@ async fn run(
         connection,
         roles: BTreeSet::new(),
         in_transaction: false,
+        cut: None,
         patience: IDLE_MAX,
     };
     loop {
@@ -99,6 +103,7 @@ impl Session {
             }
             Command::HoldCommits => {
                 (self.in_transaction, self.patience) = (true, HOLD_MAX);
+                self.agent.metrics.holds.inc();
                 include_str!("../sql/hold_commits.sql").to_owned()
             }
             Command::Snapshot => {
@@ -108,7 +113,10 @@ impl Session {
                     if std::mem::replace(&mut self.in_transaction, true) { "" } else { BEGIN }
                 )
             }
+            Command::PauseApply => return self.pause_apply(output).await,
+            Command::SnapshotAt(positions) => return self.snapshot_at(&positions).await,
             Command::ReleaseCommits => {
+                self.cut.take().map_or(Ok(()), |cut| cut.end(&self.agent))?;
                 self.patience = Duration::MAX;
                 "rollback to gate; release gate".to_owned()
             }
@@ -124,7 +132,7 @@ impl Session {
             Command::Try(trial) => return self.try_ddl(&trial, output).await,
             Command::End => {
                 let begin = if self.in_transaction { "" } else { BEGIN };
-                (self.in_transaction, self.patience) = (false, IDLE_MAX);
+                (self.in_transaction, self.patience, self.cut) = (false, IDLE_MAX, None);
                 [begin, include_str!("../sql/end_branches.sql")].concat()
             }
         };
@@ -176,11 +184,32 @@ impl Session {
         Ok(())
     }
 
+    async fn pause_apply(&mut self, output: &mut (impl AsyncWrite + Unpin)) -> Result<Response> {
+        if let Some((cut, positions)) = Cut::begin(&self.agent).await? {
+            self.cut = Some(cut);
+            write_json(output, &Response::Rows(vec![serde_json::to_string(&positions)?])).await?;
+        }
+        Ok(Response::Done)
+    }
+
+    async fn snapshot_at(&mut self, positions: &VersionVector) -> Result<Response> {
+        let cut = self.cut.as_ref().context("the apply workers are not paused")?;
+        cut.reach(&self.agent, positions).await?;
+        self.check_no_orphans().await?;
+        self.connection.query("select").await?;
+        Ok(Response::Done)
+    }
+
     /// Waits until the server shows every acknowledged commit, and no orphan.
     async fn catch_up(&self) -> Result<()> {
         let (agent, node) = (&self.agent, self.agent.node);
         let caught_up = timeout(5 * ATTEMPT, catch_up::with_owners(agent)).await;
         caught_up.with_context(|| format!("node {node} is lagging"))??;
+        self.check_no_orphans().await
+    }
+
+    async fn check_no_orphans(&self) -> Result<()> {
+        let (agent, node) = (&self.agent, self.agent.node);
         let is_clean = agent.state().is_writer(agent.database, node)
             || agent.replication.has_finished_terms().await;
         ensure!(is_clean, "node {node} is recovering from a failover");

@@ -1,7 +1,9 @@
 //! The nodes from which one ticket reads, and their snapshots.
 //!
-//! For consistent snapshots, all writers hold their commits, every source and the local node catch up, and the sources
-//! take their snapshots. The commits continue once the backend has taken its own.
+//! For consistent snapshots, the reading nodes hold their commits, pause their apply workers, and advance to the latest
+//! of their positions. A source continues once it has its snapshot, and the local node once the backend has its own.
+//!
+//! If a reading node cannot pause, all writers hold their commits instead, while the reading nodes catch up.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +15,15 @@ use synapsedb_cluster::shard_service::TicketRequest;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::placement::{Assignment, cover};
+use synapsedb_core::state::Level;
+use synapsedb_core::version::VersionVector;
+use tokio::time::timeout;
 
 use super::backend::{Backend, Request};
 use super::link::{Link, Pool};
 use super::protocol::{Command, Failure};
-use crate::agent::{self, Agent};
-use crate::catalog;
+use crate::agent::{self, ATTEMPT, Agent};
+use crate::{catalog, catch_up};
 
 /// How long one response lasts. A backend cannot be canceled during a call of `dblink`.
 const RESPONSE_MAX: Duration = Duration::from_millis(300);
@@ -123,20 +128,63 @@ impl Sources {
         let (agent, sources) = (self.pool.agent.clone(), self.choose(shards).await?);
         let state = agent.state();
         let readers: BTreeSet<_> = sources.keys().copied().chain([agent.node]).collect();
-        self.holding = state.shards.owners().chain(state.primary).collect();
-        let (pool, role) = (&self.pool, &self.request.role);
-        let nodes = &readers | &self.holding;
-        let links = try_join_all(nodes.iter().map(|node| pool.take(*node, role))).await?;
-        self.links = nodes.into_iter().zip(links).collect();
-        // In the order of the nodes, because a waiting commit makes later readers wait too.
-        for node in self.holding.clone() {
-            self.link(node).await?.call(&Command::HoldCommits).await?;
+        let can_pause = |node: &NodeId| {
+            *node == agent.node || agent.cluster.peers.level_of(*node) >= Some(Level::GAPS)
+        };
+        // The first statement of a transaction can run for long before it reports its snapshot.
+        let tries_cut = !self.request.is_repeatable && readers.iter().all(can_pause);
+        if !tries_cut || !self.snapshot_at_cut(&readers).await? {
+            let writers = state.shards.owners().chain(state.primary).collect();
+            self.connect(&(&readers | &writers)).await?;
+            self.hold_commits(writers).await?;
+            self.call_all(&readers, &Command::Snapshot).await?;
         }
-        self.call_all(&readers, &Command::Snapshot).await?;
         if agent.state().shards.version != state.shards.version {
             return Err(Failure::transient("their owners have changed"));
         }
         self.snapshots = Some(Ok(sources));
+        Ok(())
+    }
+
+    /// Returns false, and holds nothing, if another reader has paused one of the nodes.
+    async fn snapshot_at_cut(&mut self, readers: &BTreeSet<NodeId>) -> Result<bool, Failure> {
+        let agent = self.pool.agent.clone();
+        // The cut includes this node's positions, and thus every acknowledged commit.
+        let caught_up = timeout(5 * ATTEMPT, catch_up::with_owners(&agent));
+        let (caught_up, connected) = tokio::join!(caught_up, self.connect(readers));
+        let lagging = |_| Failure::transient(format_args!("node {} is lagging", agent.node));
+        connected.and(caught_up.map_err(lagging)?.map_err(Failure::transient))?;
+        // Before any pause, because a commit in progress may need the apply worker of a voter.
+        self.hold_commits(readers.clone()).await?;
+        let mut cut = VersionVector::new();
+        for positions in try_join_all(self.links.values_mut().map(pause_apply)).await? {
+            let Some(positions) = positions else {
+                self.holding.clear();
+                return self.call_all(readers, &Command::End).await.map(|()| false);
+            };
+            cut.merge(&positions);
+        }
+        self.call_all(readers, &Command::SnapshotAt(cut)).await?;
+        self.holding = BTreeSet::from([agent.node]);
+        self.call_all(&(readers - &self.holding), &Command::ReleaseCommits).await.map(|()| true)
+    }
+
+    /// Starts a session on each node.
+    async fn connect(&mut self, nodes: &BTreeSet<NodeId>) -> Result<(), Failure> {
+        let known = self.links.keys().copied().collect();
+        self.call_all(&known, &Command::Start(self.request.role.clone())).await?;
+        let (pool, role, new) = (&self.pool, &self.request.role, nodes - &known);
+        let links = try_join_all(new.iter().map(|node| pool.take(*node, role))).await?;
+        self.links.extend(new.into_iter().zip(links));
+        Ok(())
+    }
+
+    /// Proceeds in the order of the nodes, because a waiting commit makes later readers wait too.
+    async fn hold_commits(&mut self, nodes: BTreeSet<NodeId>) -> Result<(), Failure> {
+        for node in nodes {
+            self.link(node).await?.call(&Command::HoldCommits).await?;
+            self.holding.insert(node);
+        }
         Ok(())
     }
 
@@ -184,4 +232,11 @@ pub(super) async fn choose(
             missing.len()
         ))
     })
+}
+
+/// Returns the node's positions, unless it is already paused.
+async fn pause_apply(link: &mut Link) -> Result<Option<VersionVector>, Failure> {
+    link.send(&Command::PauseApply).await?;
+    let rows = link.next_rows().await?;
+    rows.map(|rows| serde_json::from_str(&rows.concat()).map_err(Failure::transient)).transpose()
 }

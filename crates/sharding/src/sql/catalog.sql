@@ -19,8 +19,10 @@ with relation as (
 )
 select jsonb_build_array(
     (select jsonb_object_agg(relname, jsonb_build_object('column', a.attname, 'type', synapsedb.key_type(a.atttypid),
+            'has_local_reads', l.reads is true, 'has_local_writes', l.writes is true,
             'position', (select count(*) from pg_attribute where attrelid = r.oid and attnum between 1 and d.key - 1 and not attisdropped)))
-        from synapsedb.distribution d join relation r on r.oid = d.relation join pg_attribute a on (a.attrelid, a.attnum) = (r.oid, d.key)),
+        from synapsedb.distribution d join relation r on r.oid = d.relation join pg_attribute a on (a.attrelid, a.attnum) = (r.oid, d.key)
+        left join synapsedb.shard_local_tables() l on l.relation = d.relation),
     (select jsonb_agg(jsonb_build_array(kind, name, code) order by kind, name, code) from definition),
     exists (select from pg_trigger join relation r on r.oid = tgrelid where tgdeferrable and not tgisinternal),
     synapsedb.partial_schema())::text

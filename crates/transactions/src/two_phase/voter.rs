@@ -44,6 +44,7 @@ async fn respond(two_phase: &Arc<TwoPhase>, request: VoteRequest, start: Bytes) 
     if is_new {
         let (owner, control) = (two_phase.clone(), control.clone());
         two_phase.spawn(async move {
+            owner.recent.branches.read_leases.await_end().await;
             let vote = Vote { two_phase: &owner, request: &request, control, session: None };
             match vote.run(start).await {
                 Ok(()) => drop(owner.recent.branches.prepared(&request.gid)),

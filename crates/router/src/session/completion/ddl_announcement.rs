@@ -20,7 +20,10 @@ pub(crate) struct DdlAnnouncement {
 impl DdlAnnouncement {
     /// Takes the body of a CommandComplete.
     pub(super) fn note_completion(&mut self, body: &[u8], traits: Flags) {
-        if !body.starts_with(b"CREATE ") && !body.starts_with(b"ALTER ") {
+        if !body.starts_with(b"CREATE ")
+            && !body.starts_with(b"ALTER ")
+            && !body.ends_with(b" ROLE\0")
+        {
             return;
         }
         let tag = body.strip_suffix(b"\0").unwrap_or(body);

@@ -36,7 +36,15 @@ impl Session {
         } else {
             // An advisory lock may have moved the previous transaction.
             context.entry.route.set(Route::at(context.entry.client.endpoint));
+            if shards.is_distributed() && context.entry.client.endpoint == Endpoint::Write {
+                return Box::pin(self.check_out_at_owner()).await;
+            }
         }
+        self.check_out_routed().await
+    }
+
+    /// Checks out a connection on the current route.
+    pub(super) async fn check_out_routed(&mut self) -> Result<Checkout, Failure> {
         match self.try_check_out() {
             Ok(checkout) => Ok(checkout),
             Err(pool) => self.check_out(pool).await,

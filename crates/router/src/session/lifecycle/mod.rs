@@ -3,6 +3,7 @@
 
 mod checkout;
 pub(crate) mod handover;
+mod owner_start;
 mod relay;
 mod release;
 mod termination;

@@ -20,10 +20,10 @@ use crate::session::shards::remote::Wait;
 use crate::wire::messages::Failure;
 
 impl Session {
-    /// Moves the transaction to the owner of a shard, unless it cannot be started again there.
+    /// Moves the transaction to the owner of a shard or else the primary, unless it cannot be started again there.
     async fn move_to_owner(
         &mut self,
-        shard: synapsedb_core::shard::Shard,
+        shard: Option<synapsedb_core::shard::Shard>,
         mut checkout: Checkout,
     ) -> Continuation {
         if checkout.server.status != b'T' || !self.moves.history.is_only_setup() {
@@ -37,7 +37,7 @@ impl Session {
                 Err(error) => return self.lose(checkout, &error).await,
             }
         }
-        self.routing.reading.shard = self.context.database_id().zip(Some(shard));
+        self.routing.reading.shard = self.context.database_id().zip(shard);
         self.routing.leave_home(&self.context, &self.shards);
         let moved = self.move_pooled(checkout, None).await;
         self.routing.reading.shard = None;
@@ -228,15 +228,23 @@ impl Session {
                 self.shards.await_remote(&self.context, wait, &checkout.server, has_written).await;
             }
             ShardWait::ShardMove => self.shards.await_shard_move(&self.context).await,
-            ShardWait::Owners(shard) => {
-                if let Some(shard) = shard {
-                    let Some(moved) = self.move_to_owner(shard, checkout).await? else {
-                        self.shards.end_transaction(&self.context);
-                        return Ok(None);
-                    };
-                    checkout = moved;
+            ShardWait::Move(shard) => {
+                let before = checkout.server.node();
+                let Some(moved) = self.move_to_owner(shard, checkout).await? else {
+                    self.shards.end_transaction(&self.context);
+                    return Ok(None);
+                };
+                checkout = moved;
+                if checkout.server.node() != before {
+                    self.shards.note_move();
                 }
-                self.shards.place_on(&self.context, &self.routing, checkout.server.node()).await;
+            }
+            ShardWait::Owners => {
+                if !self.shards.place_on(&self.context, checkout.server.node()).await {
+                    return self
+                        .lose(checkout, &"the node has not applied the commits of all shard owners")
+                        .await;
+                }
             }
         }
         self.client.inbox.set_fresh(true);

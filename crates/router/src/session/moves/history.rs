@@ -16,7 +16,7 @@ use crate::wire::messages::Failure;
 const SETUP_BYTES_MAX: usize = 16 * 1024;
 pub(crate) const READ_ONLY: &str = "set transaction read only";
 /// A query with one of these traits may have had an effect that another server lacks.
-const EFFECTS: Flags = Flags::WRITES
+pub(crate) const EFFECTS: Flags = Flags::WRITES
     .with(Flags::CALLS)
     .with(Flags::UTILITY)
     .with(Flags::MAY_SET)

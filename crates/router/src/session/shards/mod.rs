@@ -5,11 +5,13 @@
 
 mod bind;
 mod demand;
+mod local;
 mod permit;
 mod placement;
 mod plans;
 pub(super) mod remote;
 mod remote_shards;
+pub(super) mod request;
 mod row_versions;
 
 use std::collections::BTreeSet;
@@ -21,12 +23,14 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::Shard;
 use synapsedb_cross_shard::Permit;
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::traits::{Flags, contains};
 use synapsedb_pg::sql::{commits, targets};
 
 use super::context::SessionContext;
-use super::routing::Routing;
 use super::routing::router_settings::raise;
 use crate::config::Endpoint;
+use crate::servers::settings::Settings;
+use local::{DeferredWait, Visit};
 use remote::Wait;
 
 /// The SQLSTATE of the message with which the server reports that a transaction needs votes.
@@ -49,6 +53,8 @@ pub(crate) struct ShardState {
     channels: BTreeSet<Arc<str>>,
     /// It may have created a temporary object, which can hide or read a partially stored table.
     has_temporary: bool,
+    /// Its default isolation level was last seen to be other than `READ COMMITTED`.
+    keeps_snapshots: bool,
 }
 
 /// What is known about the current transaction.
@@ -56,6 +62,14 @@ pub(crate) struct ShardState {
 struct Transaction {
     /// Its node has caught up since it began or last requested a lock.
     has_caught_up: bool,
+    deferred: Option<DeferredWait>,
+    /// It has written before its node had caught up.
+    owes_wait: bool,
+    /// It may have chosen another isolation level than `READ COMMITTED`.
+    may_keep_snapshot: bool,
+    /// It may write without triggers, and thus to other owners' shards without their votes.
+    bypasses_owners: bool,
+    visit: Visit,
     /// It stays on its node.
     is_bound: bool,
     imports_snapshot: bool,
@@ -92,17 +106,40 @@ enum Stage {
 
 /// What a message waits for.
 pub(crate) enum ShardWait {
-    /// A move to the owner of this shard, if any, and for the node to catch up with all owners.
-    Owners(Option<Shard>),
+    /// A move to the owner of this shard, or else to the primary, after which the message is examined again.
+    Move(Option<Shard>),
+    /// Its node to catch up with all owners.
+    Owners,
     /// The end of a move of shards, after which the message is examined again.
     ShardMove,
     Remote(Wait),
 }
 
+impl Transaction {
+    /// The next statement must see the commits that have been acknowledged by then.
+    fn expire_catch_up(&mut self) {
+        (self.has_caught_up, self.deferred) = (false, None);
+    }
+
+    /// Records the settings that restrict shard-local statements.
+    fn note_settings(&mut self, text: &[u8], traits: Flags, session: &Settings) {
+        const ROLE: &str = "session_replication_role";
+        if traits.has(Flags::UTILITY.with(Flags::MAY_SET).with(Flags::SETS_LOCALLY)) {
+            self.may_keep_snapshot |=
+                contains(text, b"repeatable") || contains(text, b"serializable");
+            self.bypasses_owners |= contains(text, ROLE.as_bytes());
+        }
+        self.bypasses_owners |= traits.has(Flags::WRITES.with(Flags::CALLS))
+            && session.get(ROLE).is_some_and(|role| role.eq_ignore_ascii_case("replica"));
+    }
+}
+
 impl ShardState {
     /// Whether [`Self::take_checks`] returns anything.
     pub(super) fn has_checks(&self) -> bool {
-        self.transaction.has_deferred_triggers || !self.transaction.row_locks.is_empty()
+        self.transaction.has_deferred_triggers
+            || self.transaction.bypasses_owners
+            || !self.transaction.row_locks.is_empty()
     }
 
     /// The statements that complete the transaction's writes, after which the server knows the required votes.
@@ -113,11 +150,18 @@ impl ShardState {
         let claim = || {
             format!("select synapsedb.claim_row_locks({})", quote::literal(&format!("[{locks}]")))
         };
+        let leases = std::mem::take(&mut self.transaction.bypasses_owners)
+            .then(|| "select synapsedb.end_read_leases()".to_owned());
         let has_routine = triggers.is_some()
             && self.transaction.remote.has_routine
             && self.has_deferrable_triggers();
         let permit = has_routine.then(|| Permit::ROUTINES_SQL.to_owned());
-        permit.into_iter().chain(triggers).chain((!locks.is_empty()).then(claim)).collect()
+        permit
+            .into_iter()
+            .chain(triggers)
+            .chain(leases)
+            .chain((!locks.is_empty()).then(claim))
+            .collect()
     }
 
     /// Whether the database has distributed tables.
@@ -147,18 +191,20 @@ impl ShardState {
 
     pub(super) async fn await_shard_move(&mut self, context: &SessionContext) {
         context.cluster().shard_pause.ended().await;
-        self.transaction.has_caught_up = false;
+        self.transaction.expire_catch_up();
     }
 
-    /// Places the current message on `node`, once that node has caught up as far as the session requires.
-    pub(super) async fn place_on(
-        &mut self,
-        context: &SessionContext,
-        routing: &Routing,
-        node: NodeId,
-    ) {
-        let is_placed = routing.has_own_consistency() || self.await_owners(context, node).await;
+    /// The transaction has started again on another node.
+    pub(super) fn note_move(&mut self) {
+        self.transaction.expire_catch_up();
+    }
+
+    /// Places the current message on `node`, once that node has caught up. Returns false if it has not, and the
+    /// transaction therefore must not commit its writes.
+    pub(super) async fn place_on(&mut self, context: &SessionContext, node: NodeId) -> bool {
+        let is_placed = self.await_owners(context, node).await;
         self.message.stage = if is_placed { Stage::Placed } else { Stage::Unplaced };
+        !self.transaction.owes_wait
     }
 
     /// Discards the state of a transaction that has ended.
@@ -175,8 +221,9 @@ impl ShardState {
         };
         for statement in commits::texts(text) {
             if let Some(channel) = targets::channel(statement, "listen") {
-                self.transaction.has_caught_up &=
-                    !self.channels.insert(service.relay(database, &channel));
+                if self.channels.insert(service.relay(database, &channel)) {
+                    self.transaction.expire_catch_up();
+                }
             } else if let Some(channel) = targets::channel(statement, "unlisten") {
                 self.channels.remove(channel.as_str());
             }
@@ -195,15 +242,22 @@ impl ShardState {
         };
         let mut state = cluster.state.clone();
         loop {
+            let since = self
+                .transaction
+                .deferred
+                .take()
+                .map_or_else(Instant::now, |deferred| deferred.since);
             let result = tokio::select! {
-                result = service.catch_up(database, node) => result,
+                biased;
+                result = service.catch_up_to(database, node, since) => result,
                 _ = state.wait_for(|state| !state.is_writer(database, node)) => {
                     Err(anyhow::anyhow!("it no longer takes writes"))
                 }
             };
             match result {
                 Ok(catalog) => {
-                    (self.catalog, self.transaction.has_caught_up) = (Some(catalog), true)
+                    (self.catalog, self.transaction.has_caught_up) = (Some(catalog), true);
+                    self.transaction.owes_wait = false;
                 }
                 Err(error)
                     if started.elapsed() >= context.worker.config().node_wait(Endpoint::Write) =>

@@ -10,6 +10,7 @@ use synapsedb_pg::sql::traits::{Flags, contains};
 
 use super::bind::Parameters;
 use super::demand::Demand;
+use super::local::Visit;
 use super::{ShardWait, Stage};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
@@ -25,14 +26,18 @@ const REMEMBERED_MAX: usize = 10_000;
 impl Forwarder<'_, '_> {
     /// Handles a message. Returns `None` if it continues as usual.
     pub(crate) fn place_message(&mut self, tag: u8, length: usize) -> Option<Step> {
-        if !matches!(tag, b'Q' | b'F' | b'P' | b'B' | b'D' | b'C')
+        // Only the first message of a request can wait.
+        let has_deferred =
+            self.shards.transaction.deferred.is_some() || self.shards.transaction.owes_wait;
+        if !(matches!(tag, b'Q' | b'F' | b'P' | b'B' | b'D' | b'C')
+            || has_deferred && matches!(tag, b'E' | b'H'))
             || self.commit.wrapper.is_active()
         {
             return None;
         }
         let is_first =
             !self.client.inbox.is_batch_open() && self.shards.message.stage == Stage::Unplaced;
-        if is_first && !self.shards.transaction.has_caught_up {
+        if is_first && !self.shards.transaction.has_caught_up && !has_deferred {
             let may_write = || !self.context.route().guarded && !self.context.is_replication();
             self.shards.catalog = self.latest_catalog().filter(|_| may_write());
         }
@@ -62,7 +67,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// What the request that starts here must wait for.
-    fn placement_wait(&mut self, catalog: &Catalog) -> Option<ShardWait> {
+    fn placement_wait(&mut self, catalog: &Arc<Catalog>) -> Option<ShardWait> {
         if self.context.route().to != Endpoint::Write || self.server.expected.is_copying() {
             return None;
         }
@@ -73,8 +78,16 @@ impl Forwarder<'_, '_> {
         {
             return None;
         }
+        let is_settled = transaction.is_bound && self.context.entry.uses_shard_map.get();
+        let access = self.local_access(catalog);
+        if is_settled && access.is_some_and(|access| self.defers_wait(catalog, access)) {
+            return None;
+        }
         let mut demand = self.scan_request(catalog);
-        if let Some(schema) = catalog.partial.as_ref().filter(|_| demand.shard.is_none()) {
+        let visited = access.and_then(|access| self.shard_to_visit(access, &demand));
+        if let Some(schema) =
+            catalog.partial.as_ref().filter(|_| demand.shard.is_none() && visited.is_none())
+        {
             let shards = self.shards_to_read(schema).filter(|shards| shards.len() == 1);
             demand.shard = shards.and_then(|shards| shards.iter().next()).zip(demand.digest);
         }
@@ -84,12 +97,39 @@ impl Forwarder<'_, '_> {
         };
         if awaits_move {
             return Some(ShardWait::ShardMove);
+        } else if let Some(wait) = self.required_move(&demand, visited) {
+            return Some(wait);
         }
-        let shard = self.destination(&demand);
-        let waits = demand.reads
-            && !self.shards.transaction.has_caught_up
-            && !self.routing.has_own_consistency();
-        (waits || shard.is_some()).then_some(ShardWait::Owners(shard))
+        let transaction = &self.shards.transaction;
+        let is_rollback = |traits: Flags| traits.has(Flags::END) && !traits.has(Flags::COMMITS);
+        let waits = transaction.owes_wait && (demand.reads || !self.all_statements(is_rollback))
+            || demand.reads && !transaction.has_caught_up && !self.routing.has_own_consistency();
+        (waits && !access.is_some_and(|access| !is_settled && self.defers_wait(catalog, access)))
+            .then_some(ShardWait::Owners)
+    }
+
+    /// The move that must precede the request, if any.
+    fn required_move(&mut self, demand: &Demand, visited: Option<Shard>) -> Option<ShardWait> {
+        let is_visiting = self.shards.transaction.visit == Visit::Active;
+        let shard = if visited.is_some() {
+            self.shards.transaction.visit = Visit::Active;
+            self.shards.transaction.routed_by = demand.digest;
+            Some(visited.filter(|_| !is_visiting)?)
+        } else {
+            let shard = self.destination(demand);
+            let may_stay = || {
+                !self.shards.transaction.is_bound && !self.is_unread() && self.stays_movable(demand)
+            };
+            if shard.is_none() && (!is_visiting || may_stay()) {
+                return None;
+            }
+            self.shards.transaction.visit = Visit::Over;
+            shard
+        };
+        let (database, state) =
+            (self.context.database_id()?, self.context.cluster().state.borrow());
+        let node = shard.map_or(state.primary, |shard| state.owner_of(database, shard));
+        (node != Some(self.server.node())).then_some(ShardWait::Move(shard))
     }
 
     /// The demand of the request that starts here, as far as it has arrived.
@@ -126,7 +166,7 @@ impl Forwarder<'_, '_> {
         demand
     }
 
-    /// The shard to whose owner the transaction moves.
+    /// The shard to whose owner the transaction becomes bound.
     fn destination(&mut self, demand: &Demand) -> Option<Shard> {
         let (shard, digest) =
             demand.shard.filter(|_| !demand.needs_primary && !self.context.keeps_server())?;
@@ -141,10 +181,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         self.shards.transaction.routed_by = Some(digest);
-        let database = self.context.database_id()?;
-        (self.context.cluster().state.borrow().owner_of(database, shard)
-            != Some(self.server.node()))
-        .then_some(shard)
+        Some(shard)
     }
 
     /// Records what a message executes. Returns the statement that refuses it, if any.
@@ -189,8 +226,10 @@ impl Forwarder<'_, '_> {
             self.context.try_use_shard_map();
         }
         let transaction = &mut self.shards.transaction;
-        transaction.has_caught_up &=
-            !takes_lock && !demand.may_take_advisory_lock && !traits.has(Flags::END);
+        if takes_lock || demand.may_take_advisory_lock || traits.has(Flags::END) {
+            transaction.expire_catch_up();
+        }
+        transaction.note_settings(&text, traits, self.settings.wanted());
         transaction.is_bound |= demand.needs_primary
             || demand.uses_start_time
             || takes_lock

@@ -1,0 +1,171 @@
+//! Runs shard-local requests on their owner before that node has caught up, as long as it has granted a read lease.
+//!
+//! A transaction that has written still waits before its commit, so that it follows all earlier commits on every node.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_core::shard::{Shard, ShardSet};
+use synapsedb_pg::sql::traits::Flags;
+
+use super::ShardState;
+use super::demand::Demand;
+use super::request::{LocalAccess, Request};
+use crate::config::Endpoint;
+use crate::session::context::SessionContext;
+use crate::session::moves::history::EFFECTS;
+use crate::session::routing::Routing;
+use crate::session::upstream::Forwarder;
+use crate::wire::request::messages_of;
+
+/// A transaction has started without waiting for the other owners.
+pub(super) struct DeferredWait {
+    /// It must see the commits that were acknowledged before this time.
+    pub(super) since: Instant,
+    /// The shards that were current then.
+    shards: ShardSet,
+    _round: Arc<()>,
+}
+
+/// Whether a transaction is on an owner to which it is not bound. It leaves before it becomes unable to move.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Visit {
+    #[default]
+    Possible,
+    Active,
+    Over,
+}
+
+impl ShardState {
+    /// The shard on whose owner a transaction with this first request will probably run.
+    pub(crate) fn first_shard(
+        &self,
+        context: &SessionContext,
+        routing: &Routing,
+        request: &Request<'_>,
+    ) -> Option<Shard> {
+        let catalog = self.catalog.as_ref()?;
+        if let Some(access) =
+            request.local_access(catalog).filter(|it| it.shards.len() == 1 || !it.writes)
+        {
+            let is_routed = access.writes
+                || self.allows_local(context, routing) && !context.worker.schema.is_recent();
+            return access.shards.iter().next().filter(|_| is_routed);
+        }
+        let mut demand = Demand::default();
+        request.0.iter().for_each(|(text, parameters)| demand.add(catalog, text, parameters));
+        demand.shard.filter(|_| !demand.needs_primary).map(|(shard, _)| shard)
+    }
+
+    /// A transaction starts, on the owner of [`Self::first_shard`] if it `has_shard`.
+    pub(crate) fn note_start(&mut self, has_shard: bool) {
+        self.transaction.visit = if has_shard { Visit::Active } else { Visit::Possible };
+    }
+
+    /// A snapshot that outlasts its statement must be current for all shards.
+    fn allows_local(&self, context: &SessionContext, routing: &Routing) -> bool {
+        context.entry.client.endpoint == Endpoint::Write
+            && !context.keeps_server()
+            && !routing.has_own_consistency()
+            && !self.has_temporary
+            && !self.keeps_snapshots
+            && !self.transaction.may_keep_snapshot
+    }
+}
+
+impl Forwarder<'_, '_> {
+    /// What the request that starts here does, if it is shard-local.
+    pub(super) fn local_access(&mut self, catalog: &Catalog) -> Option<LocalAccess> {
+        let level = self.settings.wanted().get("default_transaction_isolation");
+        self.shards.keeps_snapshots = !level.map_or(self.server.starts_read_committed, |level| {
+            level.eq_ignore_ascii_case("read committed")
+        });
+        // A pipelined SET is not among the session's settings yet.
+        let may_have_set = self.settings.traits().has(Flags::MAY_SET);
+        if may_have_set || !self.shards.allows_local(self.context, self.routing) {
+            return None;
+        }
+        self.request()?.local_access(catalog)
+    }
+
+    /// Whether the request can run although its node has not caught up.
+    pub(super) fn defers_wait(&mut self, catalog: &Arc<Catalog>, access: LocalAccess) -> bool {
+        let (Some(service), Some(database)) =
+            (&self.context.cluster().shards, self.context.database_id())
+        else {
+            return false;
+        };
+        let (node, in_block) = (self.server.node(), self.is_in_block_after(access));
+        let transaction = &mut self.shards.transaction;
+        let (since, shards) = match &transaction.deferred {
+            _ if access.writes && !in_block => return false,
+            Some(deferred) => (deferred.since, deferred.shards),
+            None => (Instant::now(), service.leased_shards(database, node, catalog)),
+        };
+        if !access.shards.without(shards).is_empty() {
+            return false;
+        }
+        if in_block && transaction.deferred.is_none() {
+            transaction.deferred = Some(DeferredWait {
+                since,
+                shards,
+                _round: service.start_catch_up(database, node),
+            });
+        }
+        transaction.owes_wait |= access.writes;
+        true
+    }
+
+    /// The shard on whose owner a transaction that starts with this read runs for now.
+    pub(super) fn shard_to_visit(&self, access: LocalAccess, demand: &Demand) -> Option<Shard> {
+        let transaction = &self.shards.transaction;
+        let may_visit = !access.writes
+            && demand.shard.is_none()
+            && !demand.needs_primary
+            && transaction.visit != Visit::Over
+            && !transaction.is_bound
+            && self.is_unread()
+            && (!self.is_in_block_after(access) || self.stays_movable(demand))
+            && !self.context.worker.schema.is_recent()
+            && demand
+                .digest
+                .is_none_or(|digest| !self.context.worker.on_primary.borrow().contains(&digest));
+        access.shards.iter().next().filter(|_| may_visit)
+    }
+
+    /// Whether the transaction has not taken a snapshot yet.
+    pub(super) fn is_unread(&self) -> bool {
+        self.server.status == b'I' || self.moves.history.is_only_setup()
+    }
+
+    /// Whether the transaction can still move after the request that starts here.
+    pub(super) fn stays_movable(&self, demand: &Demand) -> bool {
+        let is_plain = |traits: Flags| traits.has(Flags::BEGIN) || !traits.has(EFFECTS);
+        let input = &self.data[self.at..];
+        let only_prepares = || {
+            messages_of(input)
+                .find(|(tag, _)| !b"PDC".contains(tag))
+                .is_some_and(|(tag, _)| tag == b'S')
+        };
+        !demand.needs_primary
+            && !demand.uses_start_time
+            && demand.row_locks.is_empty()
+            && (!demand.reads || only_prepares() || self.all_statements(is_plain))
+    }
+
+    /// Whether the request is complete, and the traits of its statements satisfy a condition.
+    pub(super) fn all_statements(&self, condition: impl Fn(Flags) -> bool) -> bool {
+        self.request().is_some_and(|it| {
+            it.0.iter().all(|(text, _)| condition(self.context.worker.traits(text)))
+        })
+    }
+
+    fn is_in_block_after(&self, access: LocalAccess) -> bool {
+        self.server.status != b'I' || access.begins
+    }
+
+    fn request(&self) -> Option<Request<'_>> {
+        Request::of(self.statements, &self.data[self.at..])
+    }
+}

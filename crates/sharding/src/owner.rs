@@ -1,0 +1,130 @@
+//! What this node's router knows about one shard owner: when it last caught up, and the read lease that it has granted.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use synapsedb_cluster::runtime::tick::lease_clock_ms;
+use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::shard::ShardSet;
+use synapsedb_replication::READ_LEASE;
+
+const LEASE_MS: u64 = READ_LEASE.as_millis() as u64;
+/// The end of a lease is not used. That allows for clock drift, and lets a transaction's round start before any DDL
+/// commits, which could wait for the transaction's locks.
+const MARGIN_MS: u64 = 50;
+/// How long the round of a transaction may wait, so that it can serve concurrent transactions too.
+const ROUND_DELAY: Duration = Duration::from_millis(20);
+
+/// The epoch and the version of the shard map.
+pub(crate) type Ownership = (Epoch, u64);
+
+/// A read lease.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Grant {
+    /// Counted from the start of the request.
+    pub(crate) duration: Duration,
+    pub(crate) shards: ShardSet,
+    /// The digest of the owner's catalog.
+    pub(crate) digest: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Owner {
+    /// The start and the result of the last request to catch up.
+    last: Mutex<Option<(Instant, CatchUpResult)>>,
+    /// Locked during such a request.
+    turn: tokio::sync::Mutex<()>,
+    /// Each open transaction that has not waited yet holds a reference.
+    pub(crate) transactions: Arc<()>,
+    is_scheduled: AtomicBool,
+    lease: Mutex<Lease>,
+}
+
+type CatchUpResult = Result<Arc<Catalog>, Arc<anyhow::Error>>;
+
+/// Times are those of the lease clock.
+#[derive(Default)]
+struct Lease {
+    grant: Option<(Grant, Ownership)>,
+    end_ms: u64,
+    used_ms: u64,
+    revoked_ms: u64,
+    next_request_ms: u64,
+}
+
+impl Owner {
+    /// The result of a request that started after `time`.
+    pub(crate) fn result_after(&self, time: Instant) -> Option<Result<Arc<Catalog>>> {
+        let (_, result) = self.last.lock().clone().filter(|(started, _)| *started > time)?;
+        Some(result.map_err(|error| anyhow!("{error:#}")))
+    }
+
+    /// Runs `request`, unless another caller has started one after `time`.
+    pub(crate) async fn catch_up(
+        &self,
+        time: Instant,
+        request: impl Future<Output = Result<Arc<Catalog>>>,
+    ) -> Result<Arc<Catalog>> {
+        let _turn = self.turn.lock().await;
+        if let Some(shared) = self.result_after(time) {
+            return shared;
+        }
+        let (started, result) = (Instant::now(), request.await.map_err(Arc::new));
+        *self.last.lock() = Some((started, result.clone()));
+        result.map_err(|error| anyhow!("{error:#}"))
+    }
+
+    /// Returns what a new transaction's request must wait for, or `None` if a scheduled request will serve it.
+    pub(crate) fn schedule(self: &Arc<Self>) -> Option<impl Future<Output = ()> + use<>> {
+        let (owner, is_alone) = (self.clone(), Arc::strong_count(&self.transactions) == 1);
+        (is_alone || !self.is_scheduled.swap(true, Ordering::SeqCst)).then_some(async move {
+            if !is_alone {
+                tokio::time::sleep(ROUND_DELAY).await;
+                owner.is_scheduled.store(false, Ordering::SeqCst);
+            }
+        })
+    }
+
+    /// Returns the leased shards, and whether the caller must request a lease. Occasional use is not worth one.
+    pub(crate) fn use_lease(&self, ownership: Ownership, digest: u64) -> (ShardSet, bool) {
+        let (mut lease, now_ms) = (self.lease.lock(), lease_clock_ms());
+        let is_frequent = now_ms < std::mem::replace(&mut lease.used_ms, now_ms) + LEASE_MS / 2;
+        let is_due = is_frequent && now_ms >= lease.next_request_ms;
+        if is_due {
+            lease.next_request_ms = now_ms + 2 * LEASE_MS;
+        }
+        let grant = lease.grant.as_ref().filter(|(grant, granted_in)| {
+            now_ms + MARGIN_MS < lease.end_ms && (*granted_in, grant.digest) == (ownership, digest)
+        });
+        (grant.map(|(grant, _)| grant.shards).unwrap_or_default(), is_due)
+    }
+
+    pub(crate) async fn renew_lease(
+        &self,
+        ownership: Ownership,
+        request: impl Future<Output = Result<Grant>>,
+    ) {
+        let (started_ms, result) = (lease_clock_ms(), request.await);
+        let mut lease = self.lease.lock();
+        match result {
+            // A revocation can overtake its grant.
+            Ok(_) if started_ms <= lease.revoked_ms => {}
+            Ok(grant) => {
+                lease.end_ms = started_ms + grant.duration.as_millis() as u64;
+                lease.next_request_ms = lease.end_ms.saturating_sub(LEASE_MS / 2);
+                lease.grant = Some((grant, ownership));
+            }
+            Err(error) => tracing::debug!("could not obtain a read lease: {error:#}"),
+        }
+    }
+
+    pub(crate) fn revoke_lease(&self) {
+        let mut lease = self.lease.lock();
+        (lease.grant, lease.revoked_ms) = (None, lease_clock_ms());
+    }
+}
