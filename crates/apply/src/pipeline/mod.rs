@@ -300,7 +300,9 @@ impl<'a> Pipeline<'a> {
                 }
                 Delivery::AwaitOrigin { origin: cause, lsn } => {
                     self.recent.node.activity.waiting_for(origin, cause, lsn);
-                    self.recent.node.applied.expedite([(cause, lsn)]);
+                    if self.recent.node.has_shard_owners() {
+                        self.recent.node.applied.expedite([(cause, lsn)]);
+                    }
                     self.wait(visible.changed()).await?.transpose()?;
                 }
                 Delivery::AwaitClock { us } => {

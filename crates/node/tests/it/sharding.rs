@@ -3,6 +3,7 @@
 mod databases;
 pub(crate) mod faults;
 mod histories;
+mod local;
 mod partial;
 mod random;
 mod routing;
@@ -66,6 +67,13 @@ impl Sharded {
 
     async fn global_commits(&self) -> f64 {
         crate::commit_scope::global_commits(&self.cluster).await
+    }
+
+    /// The sum of a counter over all nodes.
+    async fn total(&self, counter: &str) -> f64 {
+        let name = format!("synapsedb_{counter}_total");
+        let values = self.cluster.nodes().iter().map(|node| node.metric(&name, ""));
+        futures_util::future::join_all(values).await.into_iter().sum()
     }
 
     async fn assert_agreement(&self) {

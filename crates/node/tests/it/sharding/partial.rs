@@ -1,6 +1,7 @@
 //! Tables whose shards are stored on only some nodes.
 
 mod backups;
+mod costs;
 mod errors;
 mod faults;
 mod migrations;
