@@ -1,5 +1,5 @@
 -- Keeps this node from changing the definitions or shards of other owners while routers read them without catching up
--- (docs/decisions/068-shard-local-statements.md). A transaction that does so holds the lock (1398361604, 65).
+-- (docs/decisions/067-shard-local-statements.md). A transaction that does so holds the lock (1398361604, 65).
 
 -- A time in milliseconds. If positive, no such transaction commits before it. If negative, one has run at that time.
 create unlogged sequence if not exists synapsedb.lease_promise minvalue -9223372036854775808;

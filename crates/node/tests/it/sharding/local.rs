@@ -96,7 +96,7 @@ async fn visits(sharded: &Sharded) {
         (format!("select v from t where k = {b}"), "select node from synapsedb.node");
     obtain_lease(sharded, &session, b).await;
     for (sql, place) in [
-        ("select count(*) from item", 1),
+        ("select count(*) from item", 0),
         (&format!("update t set v = 0 where k = {c}"), 2),
         ("insert into obstacle default values", 0),
         ("select pg_advisory_xact_lock(1)", 0),

@@ -126,7 +126,7 @@ impl Forwarder<'_, '_> {
             && transaction.visit != Visit::Over
             && !transaction.is_bound
             && self.is_unread()
-            && (!self.is_in_block_after(access) || self.stays_movable(demand))
+            && (!self.is_in_block_after(access) || self.may_run_on_visit(demand, Some(access)))
             && !self.context.worker.schema.is_recent()
             && demand
                 .digest
@@ -139,8 +139,8 @@ impl Forwarder<'_, '_> {
         self.server.status == b'I' || self.moves.history.is_only_setup()
     }
 
-    /// Whether the transaction can still move after the request that starts here.
-    pub(super) fn stays_movable(&self, demand: &Demand) -> bool {
+    /// Whether the request that starts here reads at most by key, and leaves the transaction able to move.
+    pub(super) fn may_run_on_visit(&self, demand: &Demand, access: Option<LocalAccess>) -> bool {
         let is_plain = |traits: Flags| traits.has(Flags::BEGIN) || !traits.has(EFFECTS);
         let input = &self.data[self.at..];
         let only_prepares = || {
@@ -151,7 +151,9 @@ impl Forwarder<'_, '_> {
         !demand.needs_primary
             && !demand.uses_start_time
             && demand.row_locks.is_empty()
-            && (!demand.reads || only_prepares() || self.all_statements(is_plain))
+            && (!demand.reads
+                || only_prepares()
+                || access.is_some() && self.all_statements(is_plain))
     }
 
     /// Whether the request is complete, and the traits of its statements satisfy a condition.

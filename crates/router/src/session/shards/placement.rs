@@ -11,6 +11,7 @@ use synapsedb_pg::sql::traits::{Flags, contains};
 use super::bind::Parameters;
 use super::demand::Demand;
 use super::local::Visit;
+use super::request::LocalAccess;
 use super::{ShardWait, Stage};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
@@ -97,7 +98,7 @@ impl Forwarder<'_, '_> {
         };
         if awaits_move {
             return Some(ShardWait::ShardMove);
-        } else if let Some(wait) = self.required_move(&demand, visited) {
+        } else if let Some(wait) = self.required_move(&demand, visited, access) {
             return Some(wait);
         }
         let transaction = &self.shards.transaction;
@@ -109,7 +110,12 @@ impl Forwarder<'_, '_> {
     }
 
     /// The move that must precede the request, if any.
-    fn required_move(&mut self, demand: &Demand, visited: Option<Shard>) -> Option<ShardWait> {
+    fn required_move(
+        &mut self,
+        demand: &Demand,
+        visited: Option<Shard>,
+        access: Option<LocalAccess>,
+    ) -> Option<ShardWait> {
         let is_visiting = self.shards.transaction.visit == Visit::Active;
         let shard = if visited.is_some() {
             self.shards.transaction.visit = Visit::Active;
@@ -118,7 +124,9 @@ impl Forwarder<'_, '_> {
         } else {
             let shard = self.destination(demand);
             let may_stay = || {
-                !self.shards.transaction.is_bound && !self.is_unread() && self.stays_movable(demand)
+                !self.shards.transaction.is_bound
+                    && !self.is_unread()
+                    && self.may_run_on_visit(demand, access)
             };
             if shard.is_none() && (!is_visiting || may_stay()) {
                 return None;
