@@ -1,5 +1,5 @@
 -- DDL takes no vote, and its node lacks rows that could make it fail. The other nodes therefore run the DDL of the transaction in a
--- *trial* and roll it back, while its tables are drained (docs/decisions/067-trial-runs-of-ddl.md).
+-- *trial* and roll it back, while its tables are drained (docs/decisions/068-trial-runs-of-ddl.md).
 
 -- The rows that tell_ddl() has put into the stream. The agent deletes those of committed transactions.
 create unlogged table if not exists synapsedb.trial_statement (

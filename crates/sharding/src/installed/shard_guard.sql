@@ -48,8 +48,10 @@ declare
 begin
     if strpos(stack, branch) > 0 then
         return strpos(statement, branch) > 0 and strpos(statement, format(' from %s t where ', target)) > 0;
+    elsif strpos(statement, 'SELECT fk."') > 0 then
+        return synapsedb.is_key_validation(target, stack);
     end if;
-    return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE|SELECT fk[.].*) ONLY ".* OPERATOR[(]'
+    return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE) ONLY ".* OPERATOR[(]'
         or statement !~ '^SQL function' and (substring(substr(stack, strpos(stack, chr(10))) from '(?n)^.{0,20}PL/pgSQL.*')
             ~ 'synapsedb"?[.]"?[a-z0-9_]+"?[(]') is true;
 end
