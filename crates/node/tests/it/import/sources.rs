@@ -78,6 +78,7 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
     let Some(cluster) = cluster_on_18(2, failover::tolerate_silence).await else { return };
+    failover::make_primary(&cluster, 1).await;
     let mut sources = vec![postgresql_18().unwrap(), programs(None).unwrap()];
     match std::env::var_os("SYNAPSEDB_TEST_POSTGRES_12")
         .map(PathBuf::from)
@@ -126,11 +127,16 @@ async fn import_scenario(
     // The sessions of the test are already open, and keep their settings.
     admin.rows(&include_str!("timeouts.sql").replace(":schema", schema)).await.unwrap();
     let started = cluster.command(&["import", "--from", &owner.url()]);
-    assert!(started.contains(&format!("before the cutover: {schema}")), "{started}");
+    assert!(started.contains("no password that the import can read"), "{started}");
     blocker.await.unwrap().unwrap();
     let is_dml =
         |one: &&Expectation| one.kind.as_ref().is_some_and(|kind| kind.starts_with("dml."));
     replay(scenario.iter().rev().filter(is_dml).take(150).collect()).await;
+    let target = cluster.node(1).agent_server();
+    target.sql("alter role postgres login").await;
+    let refused = failure(cluster, &CUTOVER);
+    assert!(refused.contains("or none: postgres"), "{refused}");
+    target.sql("alter role postgres nologin").await;
     // The cutover compares the rows.
     let cutover = cluster.command(&CUTOVER);
     println!("PostgreSQL {}: {started}{cutover}", major_version(bin_dir).unwrap());
