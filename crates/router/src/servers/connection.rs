@@ -148,7 +148,11 @@ impl Connection {
         Ok(self.request(&request).await?.into_iter().flatten().flatten().collect())
     }
 
-    async fn request(&mut self, request: &[u8]) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+    /// Like [`ask`](Self::ask) for any messages that end with one ReadyForQuery.
+    pub(crate) async fn request(
+        &mut self,
+        request: &[u8],
+    ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
         let result = self.unless_failed(async |server| server.exchange(request).await).await;
         let result = result.map_err(QueryError::Broken)?;
         self.is_cut |= matches!(result, Err(QueryError::Broken(_)));

@@ -290,7 +290,9 @@ impl ResponseForwarder<'_> {
             server,
             inbox: &self.client.inbox,
             is_ending: self.is_ending,
-            needs_token: reports_token || self.commit.scope.changes_default(),
+            needs_token: reports_token
+                || self.commit.scope.changes_default()
+                || self.shards.primary_locks.is_releasing() && self.client.inbox.is_empty(),
             is_global_commit: self.commit.scope.has_responded(),
         };
         match self.completion.withholds_ready(self.context, self.settings, &end) {

@@ -6,7 +6,8 @@ const READY: &[u8] = b"Z\0\0\0\x05I";
 /// What a ReadyForQuery waits for.
 #[derive(Clone, Copy)]
 pub(crate) enum Hold {
-    /// The consistency token, and the replication of changed commit scope defaults and database commands.
+    /// The consistency token, the replication of changed commit scope defaults and database commands, and the release
+    /// of advisory locks on the primary.
     Token,
     /// The announcement of DDL to the other routers.
     Ddl,

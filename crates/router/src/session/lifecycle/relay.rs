@@ -42,6 +42,10 @@ impl Session {
                 return Poll::Pending;
             }
             self.context.entry.stalled.set(None);
+            if self.shards.primary_locks.are_lost(cx, &self.context) {
+                let why = "the primary has released the advisory locks of the transaction";
+                return Poll::Ready(StopReason::ServerLost(why.to_owned()));
+            }
             // After a global commit, the connection is released before the next request is read.
             let has_responded = self.commit.scope.take_responded();
             let up = match if has_responded { Ok(true) } else { self.poll_up(cx, server) } {

@@ -179,6 +179,7 @@ impl Session {
         let (context, out, node) = (&self.context, &mut self.client.unsent, server.node());
         Box::pin(self.commit.await_default_scope(context, out, node)).await;
         Box::pin(self.completion.databases.complete(context, out, node)).await;
+        self.shards.primary_locks.await_release().await;
         self.routing.send_token(&mut self.completion.ready, &mut self.client.unsent);
     }
 

@@ -223,6 +223,9 @@ impl Session {
                 self.shards.note_move_attempt();
                 return moved;
             }
+            ShardWait::Lock => {
+                Box::pin(self.shards.try_lock(&self.context, &self.routing, &checkout.server)).await
+            }
             ShardWait::Remote(wait) => {
                 let has_written = self.commit.marking.may_have_written();
                 self.shards.await_remote(&self.context, wait, &checkout.server, has_written).await;

@@ -9,6 +9,7 @@ mod local;
 mod permit;
 mod placement;
 mod plans;
+mod primary_locks;
 pub(super) mod remote;
 mod remote_shards;
 pub(super) mod request;
@@ -48,6 +49,7 @@ pub(crate) struct ShardState {
     catalog: Option<Arc<Catalog>>,
     transaction: Transaction,
     message: Message,
+    pub(super) primary_locks: primary_locks::PrimaryLocks,
     /// The rows that the statements of SQL's PREPARE lock.
     prepared_locks: BTreeSet<String>,
     channels: BTreeSet<Arc<str>>,
@@ -87,6 +89,7 @@ struct Transaction {
 #[derive(Default)]
 struct Message {
     stage: Stage,
+    lock: primary_locks::Attempt,
     /// If it is a CALL or DO, it must run in a transaction block, whose commit can be intercepted.
     wraps_routine: bool,
     /// The statement that raises the error with which it fails.
@@ -113,6 +116,8 @@ pub(crate) enum ShardWait {
     /// The end of a move of shards, after which the message is examined again.
     ShardMove,
     Remote(Wait),
+    /// The result of its advisory lock on the primary.
+    Lock,
 }
 
 impl Transaction {
@@ -211,6 +216,7 @@ impl ShardState {
     pub(super) fn end_transaction(&mut self, context: &SessionContext) {
         (self.transaction, self.message) = Default::default();
         context.entry.uses_shard_map.set(false);
+        self.primary_locks.start_release(context);
     }
 
     /// Has the notifications of the channels that a query string listens to relayed from the other nodes.

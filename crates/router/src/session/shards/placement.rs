@@ -54,6 +54,9 @@ impl Forwarder<'_, '_> {
         if is_first && let Some(wait) = self.placement_wait(&catalog) {
             return Some(self.stop_for(StopReason::Placement(wait)));
         }
+        if let Some(wait) = self.lock_wait(tag, length) {
+            return Some(self.stop_for(StopReason::Placement(wait)));
+        }
         if std::mem::replace(&mut self.shards.message.stage, Stage::Recorded) == Stage::Recorded {
             return None;
         }
@@ -261,16 +264,13 @@ impl Forwarder<'_, '_> {
         let node = self.server.node();
         let cluster = self.context.cluster();
         if !demand.needs_primary
+            || self.shards.lock_result().is_some()
             || self.context.route().to != Endpoint::Write
             || !cluster.is_owner(&cluster.state.borrow(), &self.context.account.database, node)
         {
             return None;
         }
-        let mut remembered = self.context.worker.on_primary.borrow_mut();
-        if remembered.len() >= REMEMBERED_MAX {
-            remembered.clear();
-        }
-        remembered.extend(self.shards.transaction.routed_by);
+        self.prefer_primary();
         Some(raise(
             "40001",
             "this statement must run on the primary",
@@ -279,6 +279,15 @@ impl Forwarder<'_, '_> {
             ),
             "Retry the transaction, which will then run on the primary, or begin it with this statement.",
         ))
+    }
+
+    /// Makes later transactions with the same first statement run on the primary.
+    pub(super) fn prefer_primary(&self) {
+        let mut remembered = self.context.worker.on_primary.borrow_mut();
+        if remembered.len() >= REMEMBERED_MAX {
+            remembered.clear();
+        }
+        remembered.extend(self.shards.transaction.routed_by);
     }
 
     pub(super) fn latest_catalog(&self) -> Option<Arc<Catalog>> {

@@ -395,7 +395,7 @@ impl<'a> Forwarder<'a, '_> {
         if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {
             self.moves.history.note(text, traits);
         }
-        let remote = self.shards.rewritten();
+        let remote = self.shards.lock_result().or_else(|| self.shards.rewritten());
         let rewritten = self
             .sequences
             .rewrite(

@@ -55,16 +55,43 @@ async fn row_versions(sharded: &Sharded, session: &Session) {
 }
 
 async fn advisory_locks(sharded: &Sharded) {
-    let callers = sharded.keys.into_iter().cycle().take(5).map(async |k| {
-        let session = sharded.session().await;
-        retry(&session, &format!("update item set n = 2 where k = {k}")).await;
-        retry(&session, "begin").await;
-        retry(&session, &format!("select n from item where k = {k}")).await;
-        (run(&session, "select pg_try_advisory_xact_lock(7)").await.unwrap().concat(), session)
-    });
-    let (mut results, _open): (Vec<_>, Vec<_>) = join_all(callers).await.into_iter().unzip();
-    results.sort();
-    assert_eq!(results, ["f", "f", "f", "f", "t"]);
+    const TRY: &str = "select pg_try_advisory_xact_lock(7) as locked";
+    // Each statement has other names, because the router starts a known transaction on the primary.
+    let write = |k, number| format!("update item as t{number} set n = 2 where k = {k} and n < 0");
+    for is_writer in [false, true] {
+        let callers = (0..5).zip(sharded.keys.into_iter().cycle()).map(async |(number, k)| {
+            let session = sharded.session().await;
+            let first = if is_writer {
+                write(k, number)
+            } else {
+                format!("select n from item where k = {k}")
+            };
+            attempt(&session, &["begin", &first]).await.unwrap();
+            let row = session.query_one("select pg_try_advisory_xact_lock($1)", &[&7_i64]).await;
+            (row.unwrap().get::<_, bool>(0), session)
+        });
+        let results = join_all(callers).await;
+        assert_eq!(results.iter().filter(|(is_locked, _)| *is_locked).count(), 1);
+        for (_, session) in results {
+            retry(&session, "commit").await;
+        }
+    }
+    let (holder, primary) =
+        (sharded.session().await, sharded.cluster.node(sharded.nodes[0]).session().await);
+    let terminate =
+        "select pg_terminate_backend(pid, 60000) from pg_locks where (classid, objid) = (0, 7)";
+    for (number, is_lost) in [(5, false), (6, true)] {
+        attempt(&holder, &["begin", &write(sharded.keys[1], number)]).await.unwrap();
+        for (session, expected) in [(&holder, "t"), (&holder, "t"), (&primary, "f")] {
+            assert_eq!(run(session, TRY).await.unwrap(), [expected]);
+        }
+        if is_lost {
+            retry(&primary, terminate).await;
+        }
+        let sqlstate = run(&holder, "commit").await.err().map(|error| error.0);
+        assert_eq!(sqlstate.as_deref(), is_lost.then_some("40001"));
+        assert_eq!(retry(&primary, TRY).await, ["t"]);
+    }
 }
 
 /// The fields of a statement's error.
@@ -107,7 +134,7 @@ async fn violations(sharded: &Sharded, session: &Session) {
         assert!(expected[2].is_some() && expected[5].is_some(), "{expected:?}");
         assert_eq!(fields(session, &computed(rest)).await, expected);
     }
-    retry(session, "revoke select on booking from current_user").await;
+    retry(session, "alter table booking enable row level security").await;
     let hidden = fields(session, &computed("1")).await;
     assert_eq!((hidden[2].as_deref(), hidden[7].as_deref()), (None, Some("booking_pkey")));
 }
