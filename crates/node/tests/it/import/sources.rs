@@ -88,9 +88,15 @@ async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
         None => skip("PostgreSQL 12 is not installed"),
     }
     let first = std::env::var("SYNAPSEDB_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let grammar = Grammar::built_in(Storage::Replicated).unwrap();
+    let mut grammar = Grammar::built_in(Storage::Replicated).unwrap();
     let reference = Reference::start(&sources[1]).await.unwrap();
     for (seed, bin_dir) in (first..).zip(&sources) {
+        if major_version(bin_dir).unwrap() == 12 {
+            // It has no multiranges, and its build may lack ICU and XML.
+            for name in ["nummultirange", "caseless", "xml"] {
+                grammar.omit(name).unwrap();
+            }
+        }
         let scenario = generate(&grammar, &reference, seed).await.unwrap();
         import_scenario(&cluster, bin_dir, &format!("seed_{seed}"), &scenario).await;
     }
