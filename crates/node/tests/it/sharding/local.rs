@@ -64,7 +64,7 @@ async fn costs(sharded: &Sharded) {
             };
             let logs: String = sharded.cluster.nodes().iter().map(log).collect();
             [
-                logs.matches("statement: begin").count(),
+                logs.matches(": begin").count(),
                 sharded.total("replication_position_flushes").await as usize,
             ]
         };
@@ -81,7 +81,8 @@ async fn costs(sharded: &Sharded) {
             }
         }
         let after = counts().await;
-        (after == [before[0] + 6, before[1]])
+        // Each agent's own periodic commits can cause one flush.
+        (after[0] == before[0] + 6 && after[1] <= before[1] + 3)
             .then_some(())
             .ok_or(format!("{before:?} became {after:?}"))
     })

@@ -130,13 +130,23 @@ fn response((tag, body): (u8, &[u8])) -> Option<&'static [u8]> {
     Some(match (tag, body) {
         (b'Q', _) => b"C\0\0\0\x0aBEGIN\0Z\0\0\0\x05T",
         (b'P', [0, text @ .., 0, 0, 0]) if text.len() <= "begin;".len() => b"1\0\0\0\x04",
-        (b'B', _) => match body.get(second_text(body)?.len() + 2..)? {
-            [0, 0, 0, 0, 0, 0] | [0, 0, 0, 0, 0, 1, 0, 0 | 1] => b"2\0\0\0\x04",
-            _ => return None,
-        },
+        (b'B', _) => {
+            let parameters = after_format(body.get(second_text(body)?.len() + 2..)?)?;
+            after_format(parameters.strip_prefix(&[0, 0])?).filter(|rest| rest.is_empty())?;
+            b"2\0\0\0\x04"
+        }
+        (b'D', [b'S', 0]) => b"t\0\0\0\x06\0\0n\0\0\0\x04",
         (b'D', [b'P', 0]) => b"n\0\0\0\x04",
         (b'E', _) => b"C\0\0\0\x0aBEGIN\0",
         (b'S', _) => b"Z\0\0\0\x05T",
         _ => return None,
     })
+}
+
+/// Skips a list of at most one format code.
+fn after_format(bytes: &[u8]) -> Option<&[u8]> {
+    match bytes {
+        [0, 0, rest @ ..] | [0, 1, 0, 0 | 1, rest @ ..] => Some(rest),
+        _ => None,
+    }
 }

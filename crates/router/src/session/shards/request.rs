@@ -55,7 +55,7 @@ impl<'a> Request<'a> {
                     ));
                 }
                 (b'E', [0, ..]) => executed.push(bound.take()?),
-                (b'D', [b'S', name @ .., 0]) if unbound == Some(name) => {}
+                (b'D', [b'S', name @ .., 0]) if parsed.iter().any(|it| it.0 == name) => {}
                 (b'D', [b'P', 0]) if bound.is_some() => {}
                 (b'S' | b'C', _) => {}
                 _ => return None,
