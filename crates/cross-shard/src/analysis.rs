@@ -75,8 +75,8 @@ pub struct Needs {
     pub is_single_read: bool,
     /// An object that needs a node with all of these shards.
     pub local: Option<String>,
-    /// Whether it must not fail because of a concurrent insert.
-    pub has_upsert: bool,
+    /// The tables in which a concurrent insert must not cause a violation; an empty name stands for all.
+    pub upserts: Vec<String>,
 }
 
 impl Analysis {
@@ -126,13 +126,17 @@ impl Analysis {
     pub fn needs(&self, parameters: &Parameters<'_>) -> Needs {
         let References { local, writes_anywhere, has_upsert, has_others, .. } = &self.references;
         let written = if *writes_anywhere { ShardSet::ALL } else { ShardSet::default() };
-        let mut needs =
-            Needs { written, local: local.clone(), has_upsert: *has_upsert, ..Needs::default() };
+        let mut needs = Needs { written, local: local.clone(), ..Needs::default() };
         let tables = self.tables();
         for reference in &tables {
             let shards =
                 if reference.access == Access::Read { &mut needs.read } else { &mut needs.written };
             *shards = shards.with(self.shards(reference, parameters));
+        }
+        if *has_upsert || local.is_some() {
+            let is_direct = local.is_none() && !self.references.is_opaque && self.views.is_empty();
+            needs.upserts.extend(tables.iter().map(|reference| reference.name.clone()));
+            needs.upserts.extend((!is_direct).then(String::new));
         }
         if self.is_only_planned {
             needs.written = ShardSet::default();

@@ -78,8 +78,10 @@ create or replace function synapsedb.require_drawn(target regclass, sequence oid
 set search_path = pg_catalog, pg_temp as $drawn$
 declare
     setting constant text := format('synapsedb.drawn_%s_%s', target::oid, sequence);
+    -- A restarted mark has a new file.
+    use constant text := value::text || concat(' ', pg_relation_filenode(synapsedb.mark_of(sequence)));
 begin
-    if not synapsedb.is_drawn(sequence, value) or value::text = current_setting(setting, true) then
+    if not synapsedb.is_drawn(sequence, value) or use = current_setting(setting, true) then
         raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
             using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
             hint = 'Use the default of the column, or add the shard key to the constraint.';
@@ -91,7 +93,7 @@ begin
             detail = 'The table is partially stored, and the sequence was set back or has left the range of this node.',
             hint = 'Retry the transaction. The agent moves the sequence to unused values.';
     end if;
-    perform set_config(setting, value::text, false), set_config('synapsedb.drawn_' || sequence, value::text, true);
+    perform set_config(setting, use, false), set_config('synapsedb.drawn_' || sequence, value::text, true);
 end
 $drawn$;
 

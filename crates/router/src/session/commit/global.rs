@@ -110,7 +110,8 @@ impl CommitState {
             Ok(node) => return Ok(Some(Ok(node))),
             Err(failure) => failure,
         };
-        if failure.sqlstate.starts_with("23") && attempt.shards.has_upsert() {
+        let table = failure.violation.as_ref().map(|violation| violation.table.as_str());
+        if failure.sqlstate.starts_with("23") && attempt.shards.has_upsert(table) {
             // The retry finds the row that was inserted concurrently.
             (failure.sqlstate, failure.violation) = ("40001".to_owned(), None);
         }

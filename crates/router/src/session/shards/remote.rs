@@ -35,7 +35,8 @@ pub(crate) struct Remote {
     pub(super) statements: Vec<(Box<dyn Ticket>, bool)>,
     pub(super) has_snapshot: bool,
     pub(super) has_borrowed: bool,
-    pub(super) has_upsert: bool,
+    /// See [`synapsedb_cross_shard::Needs::upserts`].
+    pub(super) upserts: std::collections::BTreeSet<String>,
     /// It may have defined an object that the catalog lacks.
     pub(super) has_new_object: bool,
     /// It has used a shard-local routine.
@@ -112,8 +113,10 @@ impl Remote {
 }
 
 impl ShardState {
-    pub(crate) fn has_upsert(&self) -> bool {
-        self.transaction.remote.has_upsert
+    /// Whether the transaction may have run an upsert on this table, or on any if the table is unknown.
+    pub(crate) fn has_upsert(&self, table: Option<&str>) -> bool {
+        let mut upserts = self.transaction.remote.upserts.iter();
+        upserts.any(|name| name.is_empty() || table.is_none_or(|table| table == name))
     }
 
     pub(crate) fn rewritten(&self) -> Option<Vec<u8>> {

@@ -301,7 +301,7 @@ impl Forwarder<'_, '_> {
         for Statement { outline, needs, .. } in statements {
             self.shards.has_temporary |= outline.defines_temporary;
             self.shards.transaction.remote.has_new_object |= outline.defines_object;
-            self.shards.transaction.remote.has_upsert |= needs.has_upsert || needs.local.is_some();
+            self.shards.transaction.remote.upserts.extend(needs.upserts.iter().cloned());
         }
     }
 

@@ -134,6 +134,9 @@ async fn violations(sharded: &Sharded, session: &Session) {
         assert!(expected[2].is_some() && expected[5].is_some(), "{expected:?}");
         assert_eq!(fields(session, &computed(rest)).await, expected);
     }
+    let upsert = "insert into ticket (k) select k from item where false on conflict do nothing";
+    let result = attempt(session, &["begin", &computed("1"), upsert, "commit"]).await;
+    assert_eq!(result.unwrap_err().0, "23505");
     retry(session, "alter table booking enable row level security").await;
     let hidden = fields(session, &computed("1")).await;
     assert_eq!((hidden[2].as_deref(), hidden[7].as_deref()), (None, Some("booking_pkey")));
@@ -168,11 +171,17 @@ async fn serial_keys(sharded: &Sharded, session: &Session) {
         id
     };
     let mut positions = vec![insert(computed(1)).await, "1".to_owned()];
+    insert(computed(1)).await;
     for k in sharded.keys {
         positions.push(insert(keyed(k)).await);
     }
     for position in positions {
+        // A connection refuses its own last value with another error, so `primary` must meet the new position first.
         retry(&primary, &format!("select setval('ticket_id_seq', {position}, false)")).await;
+        if let Err(error) = run(&primary, "begin; insert into ticket (k) values (1)").await {
+            assert_eq!(error.0, "40001", "{error:?}");
+        }
+        retry(&primary, "rollback").await;
         for k in sharded.keys {
             insert(computed(k)).await;
             insert(keyed(k)).await;
