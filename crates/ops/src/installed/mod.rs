@@ -21,6 +21,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
     scripts: &[
         // Members of an extension cannot be dropped.
         catalog_writes::REVEAL,
+        sharding::SUSPEND_TRIGGERS,
         replica::SCHEMA,
         catalog_writes::FUNCTIONS,
         replica::OPERATORS,
@@ -109,6 +110,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         ("the activity view", include_str!("activity.sql")),
         replica::INTERNAL_TABLES,
         ddl::TRIGGERS,
+        sharding::RESUME_TRIGGERS,
         catalog_writes::HIDE,
     ],
     startup: &[

@@ -36,5 +36,9 @@ pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("dist
 pub const ROW_LOCKS: Script = ("the row locks across shard owners", include_str!("row_locks.sql"));
 pub const READ_LEASES: Script =
     ("the read leases of shard owners", include_str!("read_leases.sql"));
+pub const SUSPEND_TRIGGERS: Script =
+    ("the suspension of event triggers", include_str!("suspend_triggers.sql"));
+pub const RESUME_TRIGGERS: Script =
+    ("the resumption of event triggers", include_str!("resume_triggers.sql"));
 pub const STARTUP_SHARD_TRIGGERS: Script =
     ("the triggers of distributed tables", include_str!("startup_shard_triggers.sql"));
