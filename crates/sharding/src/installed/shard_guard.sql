@@ -50,6 +50,9 @@ begin
         return strpos(statement, branch) > 0 and strpos(statement, format(' from %s t where ', target)) > 0;
     elsif strpos(statement, 'SELECT fk."') > 0 then
         return synapsedb.is_key_validation(target, stack);
+    elsif stack ~* e'^[^\n]*\nSQL statement "[[:space:]]*(alter[[:space:]]+table|create[[:space:]]+(unique[[:space:]]+)?index)[[:space:]][^;]*$' then
+        -- An index build in a routine or DO block. The functions that it calls add their own lines.
+        return true;
     end if;
     return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE) ONLY ".* OPERATOR[(]'
         or statement !~ '^SQL function' and (substring(substr(stack, strpos(stack, chr(10))) from '(?n)^.{0,20}PL/pgSQL.*')

@@ -19,7 +19,7 @@ begin
                 from pg_type t where t.oid in (table used)) r (subject, rule), unnest(array['', ' ' || rule]) suffix
         union select 'constraint ' || oid from pg_constraint k
             where (conrelid = target or contypid = any (array(table used))) and synapsedb.is_enforced(k)
-                and case contype when 'f' then convalidated when 'n' then not convalidated else contype <> 't' end
+                and case contype when 'f' then convalidated and conparentid = 0 when 'n' then not convalidated else contype <> 't' end
         union select concat_ws(' ', 'reference', oid, convalidated) from pg_constraint
             where oid = any (array(select tgconstraint from pg_trigger where tgrelid = target)) and confrelid = target
         union select 'key ' || conkey::text from pg_constraint where conrelid = target and contype = 'p'

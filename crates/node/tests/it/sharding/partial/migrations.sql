@@ -9,6 +9,7 @@ create index on item ((1 / m))
 create index on item (k) where 1 / m > 0
 create index concurrently on item ((1 / m))
 create index on item (long)
+do $$ begin create index on item (n); alter table part add unique (k, n); end $$
 create unique index on part (k, n)
 create unique index concurrently on part (k, n)
 alter table part add unique (k, n)
