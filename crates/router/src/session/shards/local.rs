@@ -125,6 +125,7 @@ impl Forwarder<'_, '_> {
             && !demand.needs_primary
             && transaction.visit != Visit::Over
             && !transaction.is_bound
+            && !transaction.has_caught_up
             && self.is_unread()
             && (!self.is_in_block_after(access) || self.may_run_on_visit(demand, Some(access)))
             && !self.context.worker.schema.is_recent()
