@@ -1,5 +1,5 @@
 -- Keeps this node from changing the definitions or shards of other owners while routers read them without catching up
--- (docs/decisions/067-shard-local-statements.md). A transaction that does so holds the lock (1398361620, 0).
+-- (docs/decisions/067-shard-local-statements.md). A transaction that does so holds the lock (1398361607, 0).
 
 -- A time in milliseconds. If positive, no such transaction commits before it. If negative, one has run at that time.
 create unlogged sequence if not exists synapsedb.lease_promise minvalue -9223372036854775808;
@@ -10,7 +10,7 @@ set search_path = pg_catalog, pg_temp as $promise$
 declare
     now_ms constant bigint := date_part('epoch', clock_timestamp()) * 1000;
 begin
-    if not pg_try_advisory_xact_lock(1398361620, 0) then
+    if not pg_try_advisory_xact_lock(1398361607, 0) then
         return false;
     end if;
     -- An agent that has just started may not know its prepared transactions yet.
@@ -30,7 +30,7 @@ declare
     promise bigint;
     now_ms bigint;
 begin
-    perform pg_advisory_xact_lock_shared(1398361620, 0);
+    perform pg_advisory_xact_lock_shared(1398361607, 0);
     promise := pg_sequence_last_value('synapsedb.lease_promise'::regclass);
     now_ms := date_part('epoch', clock_timestamp()) * 1000;
     -- A crash empties the sequence.

@@ -156,8 +156,8 @@ async fn unapplied_commits(sharded: &Sharded) {
         ),
         (
             "insert into item values (4)",
-            "begin; select 0 from t where k = KEY; select count from items where k = KEY; end",
-            "0 4",
+            "begin; update t set v = 0 where k = KEY; select count from items where k = KEY; end",
+            "4",
         ),
         (
             "insert into item values (5)",
