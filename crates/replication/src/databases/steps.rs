@@ -32,7 +32,7 @@ pub(super) const DROP_SLOT: &str = include_str!("../lifecycle/sql/drop_slot.sql"
 const OPTIONS: &str = include_str!("sql/options.sql");
 const ANNOUNCE: &str = "databases.announce";
 /// How long a database that was created in advance is kept without being registered.
-const REGISTRATION_WAIT: Duration = Duration::from_secs(30);
+const REGISTRATION_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) fn serve(manager: &Arc<Manager>) {
     let peers = &manager.cluster.peers;
