@@ -396,14 +396,19 @@ async fn a_commit_of_what_was_lost_before_is_no_success() {
     let node = primary(&cluster).await;
     let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    let end = format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)");
-    agent(node).sql(&end).await;
+    let abort = async |pid: String| {
+        agent(node).sql(&format!("select synapsedb.abort_backend({pid})")).await;
+        let listed = format!("select pid from synapsedb.activity where pid = {pid}");
+        eventually("the router notices the loss", NOTICED, async || {
+            agent(node).shows(&listed, &[]).await
+        })
+        .await;
+    };
+    abort(pid).await;
     let said = wire.query("commit").await;
     assert!(said[0].contains("C=40001") && said[1..] == ["Z I"], "{said:?}");
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    agent(node)
-        .sql(&format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)"))
-        .await;
+    abort(pid).await;
     let mut commit = load::statement("commit", None, true);
     frontend::sync(&mut commit);
     wire.send(&commit).await;
@@ -411,9 +416,7 @@ async fn a_commit_of_what_was_lost_before_is_no_success() {
     assert_eq!(said[..3], ["1", "2", "n"]);
     assert!(said[3].contains("C=40001") && said[4..] == ["Z I"], "{said:?}");
     let pid = wire.query("begin; select pg_backend_pid()").await[2].replace("D ", "");
-    agent(node)
-        .sql(&format!("select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 5000)"))
-        .await;
+    abort(pid).await;
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
 }
 

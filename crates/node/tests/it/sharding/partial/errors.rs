@@ -187,7 +187,12 @@ async fn serial_keys(sharded: &Sharded, session: &Session) {
             insert(keyed(k)).await;
         }
     }
-    assert_refused(session, "alter sequence ticket_id_seq increment -1", "repeat its values").await;
+    assert_refused(
+        session,
+        "alter sequence ticket_id_seq increment -1 minvalue -2000000000",
+        "repeat its values",
+    )
+    .await;
     attempt(session, &["begin", "truncate ticket restart identity", &computed(1), "commit"])
         .await
         .unwrap();
