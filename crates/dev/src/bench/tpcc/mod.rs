@@ -27,8 +27,8 @@ const LAYOUTS: [&str; 4] = [
     "Three nodes, three replicas",
     "Six nodes, three replicas",
 ];
-/// The time without CPU limits in which connections are opened and statements are planned.
-const WARM_UP: Duration = Duration::from_secs(4);
+/// For each workload, the time without CPU limits in which connections are opened and statements are planned.
+const WARM_UP: [Duration; 2] = [Duration::from_secs(9), Duration::from_secs(4)];
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What to measure.
@@ -172,19 +172,22 @@ impl<'a> Bench<'a> {
             }
             anyhow::Ok(())
         });
-        let sampling =
-            async { self.sample().await.inspect(|_| stop.store(true, Ordering::Relaxed)) };
+        let sampling = async {
+            self.sample(WARM_UP[usize::from(has_remote)])
+                .await
+                .inspect(|_| stop.store(true, Ordering::Relaxed))
+        };
         Ok(tokio::try_join!(try_join_all(running), sampling)?.1)
     }
 
-    async fn sample(&self) -> Result<Measurement> {
+    async fn sample(&self, warm_up: Duration) -> Result<Measurement> {
         let read = || {
             let spent = self.cluster.nodes().iter().map(super::cpu_limit::spent_s);
             let counts = [&self.counts.completed, &self.counts.retries]
                 .map(|it| it.load(Ordering::Relaxed) as f64);
             anyhow::Ok((Instant::now(), counts, spent.collect::<Result<Vec<_>>>()?))
         };
-        sleep(WARM_UP).await;
+        sleep(warm_up).await;
         self.limits.iter().try_for_each(|limit| limit.set(self.options.cpu_percent))?;
         let (started, before, spent_before) = read()?;
         sleep(Duration::from_secs(self.options.seconds)).await;
