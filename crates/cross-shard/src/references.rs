@@ -267,6 +267,10 @@ impl Finder<'_> {
         {
             (reference.keys, reference.filters) = (keys.clone(), scope.filters(place));
             (reference.joins, reference.selected_by) = Tracer::new(statement).joins(scope, place);
+            // The cursor has borrowed the row.
+            if place == 0 && open(&query["where_clause"]).0 == "CurrentOfExpr" {
+                reference.joins.push("false".to_owned());
+            }
             let is_only_item = scope.items.len() == 1;
             let grouping =
                 Grouping { query, table, alias, is_only_item, aggregates: &schema.aggregates };

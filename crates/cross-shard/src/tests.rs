@@ -1,10 +1,13 @@
 //! The shards that statements need. The cluster tests compare their results with a single server.
 #![allow(clippy::unwrap_used)]
 
+use std::rc::Rc;
+use std::sync::Arc;
+
 use serde_json::json;
 use synapsedb_core::shard::schema::Schema;
 
-use crate::{Analysis, Encoding, check_fast_path};
+use crate::{Analysis, Cache, Encoding, check_fast_path};
 
 fn schema() -> Schema {
     let column = |name| json!({ "name": name, "is_generated": false, "is_primary": name == "k" });
@@ -44,12 +47,55 @@ fn only_combinable_queries_are_pushed_down() {
         ("select * from t order by v limit 3", true),
         ("select sum(a.v) from t a join t b on a.k = b.k", true),
         ("select sum(a.v) from t a join t b on a.k = b.v", false),
+        ("select cast(v as integer) from t group by v::int4", false),
         ("select count(distinct v) from t", false),
         ("select sum(v) over () from t limit 1", false),
         ("select count(*) from t where v < random()", false),
     ] {
         let analysis = Analysis::of(&schema(), sql.as_bytes(), Encoding::Utf8).unwrap();
         assert_eq!(analysis.pushdown.is_some(), is_pushed, "{sql}");
+    }
+}
+
+#[test]
+fn keyed_statements_share_an_analysis_and_need_no_plan() {
+    let (schema, mut cache) = (Arc::new(schema()), Cache::default());
+    for template in [
+        "select v from t where k = # limit 1",
+        "update t set v = 'a#' where k = '#'",
+        "insert into t values (#, -#)",
+    ] {
+        let [one, other] = ["7", "1234"].map(|key| {
+            let sql = template.replace('#', key).into_bytes();
+            let (analysis, needs) = cache.outline(&schema, &sql, Encoding::Utf8, &[]).unwrap();
+            let exact = Analysis::of(&schema, &sql, Encoding::Utf8).unwrap().needs(&[]);
+            assert_eq!((needs.read, needs.written), (exact.read, exact.written), "{template}");
+            analysis
+        });
+        assert!(Rc::ptr_eq(&one, &other) && !one.needs_plan(false), "{template}");
+    }
+}
+
+#[test]
+fn only_constant_conjuncts_of_a_plan_select_shards() {
+    let column = json!({ "name": "k", "is_generated": false, "is_primary": true });
+    let table = json!({ "qualified": "s.t", "key": "k", "type": "integer", "columns": [column] });
+    let relations = json!({ r#""s"."t""#: { "table": table, "is_opaque": false } });
+    for (filter, shards) in [
+        ("((hashed SubPlan 1) AND (t.k = '-5'::integer))", 1),
+        ("((t.k = ANY ('{1,2}'::integer[])) OR (1 = t.k))", 2),
+        ("((SubPlan 1) OR ((t.k = 1) AND (t.k > 0)))", 64),
+        ("(f(t.k) = ' AND (t.k = 1) AND '::text)", 64),
+        ("(t.k = $1)", 64),
+        ("(t.k = (InitPlan 1).col1)", 64),
+        ("(u.k = 1)", 64),
+    ] {
+        let scan = json!({ "Schema": "s", "Relation Name": "t", "Alias": "t", "Filter": filter });
+        let values = [&relations, &json!([{ "Plan": scan }]), &json!("")]
+            .map(|it| it.to_string().into_bytes());
+        let analysis =
+            Analysis::resolve(&schema(), b"table s.t", Encoding::Utf8, &[], &values).unwrap();
+        assert_eq!(analysis.needs(&[]).read.len(), shards, "{filter}");
     }
 }
 

@@ -333,6 +333,8 @@ impl Forwarder<'_, '_> {
         let mut analysis = outline.clone();
         if (outline.is_query && is_private || outline.needs_plan(lacks_shards))
             && schema.is_guarded
+            // EXPLAIN can run a shard-local routine, whose statement is never rewritten.
+            && needs.local.is_none()
             && is_complete
             && texts[..number].iter().all(|earlier| self.is_neutral(earlier))
             && let Some(resolved) =

@@ -2,9 +2,9 @@
 
 use std::process::{Command, Stdio};
 
-use synapsedb_dev::Cluster;
 use synapsedb_dev::client::Session;
 use synapsedb_dev::postgres::programs;
+use synapsedb_dev::{Cluster, Node, eventually};
 
 use super::{distribute, entries};
 use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
@@ -41,6 +41,20 @@ async fn statements_fetch_only_planned_rows_at_any_table_size() {
     cached_plans_do_not_bypass_the_guard(&session).await;
     policies_do_not_see_the_settings_of_other_clients(&sharded).await;
     keys_are_compared_in_the_encoding_of_the_database(&sharded.cluster);
+    an_upgrade_creates_the_guards(sharded.cluster.node(sharded.nodes[1])).await;
+}
+
+async fn an_upgrade_creates_the_guards(node: &Node) {
+    node.kill_agent();
+    let downgrade = "set session_replication_role = replica;
+        delete from pg_init_privs using pg_depend where (classoid, objoid, refobjid) = (classid, objid, 16383);
+        delete from pg_depend where refobjid = 16383; delete from pg_extension where oid = 16383;
+        drop function synapsedb.guard, synapsedb.guard_sequences cascade";
+    crate::privileges::admin(node).sql(downgrade).await;
+    node.start();
+    let has_guards =
+        async || node.server().shows("select count(*) from pg_statistic_ext", &["3"]).await;
+    eventually("the tables have guards", crate::NOTICED, has_guards).await;
 }
 
 async fn grow(session: &Session, first: u32, last: u32) {

@@ -82,3 +82,5 @@ create table twin (like account including all) ;; table twin ;; drop table twin
 do 'begin execute ''insert into audit values (1)''; end' ;; select query_to_xml('select 1', true, true, '')
 begin ;; create temp view mine as table account ;; create temp table account as select -k as k from mine ;;
     select (select sum(k) from mine), (select sum(k) from account), count(*) from public.account ;; rollback
+begin ;; declare c cursor for select k from account order by k for update ;; fetch c ;; update account set v = 5 where current of c ;;
+    fetch c ;; update account set v = 5 where current of c ;; fetch c ;; update account set v = 5 where current of c returning k ;; commit
