@@ -79,7 +79,12 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
 async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
     let Some(cluster) = cluster_on_18(2, failover::tolerate_silence).await else { return };
     failover::make_primary(&cluster, 1).await;
-    let mut sources = vec![postgresql_18().unwrap(), programs(None).unwrap()];
+    // As for a major upgrade, the builds must be equally recent: another one may store options that 18 rejects.
+    let upgrade = std::env::var_os("SYNAPSEDB_TEST_UPGRADE");
+    let Some(older) = upgrade.and_then(|both| std::env::split_paths(&both).next()) else {
+        return skip("SYNAPSEDB_TEST_UPGRADE names no binaries");
+    };
+    let mut sources = vec![postgresql_18().unwrap(), older];
     match std::env::var_os("SYNAPSEDB_TEST_POSTGRES_12")
         .map(PathBuf::from)
         .or(programs(Some(12)).ok())
