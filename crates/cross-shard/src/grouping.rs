@@ -119,7 +119,11 @@ impl<'a> Grouping<'a> {
             _ if self.name(key).is_some_and(|name| self.table.column(name).is_some()) => {
                 return vec![key];
             }
-            _ => return vec![self.output(key).unwrap_or(key)],
+            _ => {
+                return vec![
+                    self.output(key).filter(|it| tree::integer(it).is_none()).unwrap_or(key),
+                ];
+            }
         };
         list(parts).iter().flat_map(|part| self.expressions(part)).collect()
     }
@@ -128,16 +132,31 @@ impl<'a> Grouping<'a> {
     fn output(&self, node: &Value) -> Option<&'a Value> {
         let mut targets = list(&self.query["target_list"]).iter().map(|target| open(target).1);
         let target = match tree::integer(node) {
-            Some(number) => targets.nth(usize::try_from(number - 1).ok()?),
+            Some(number) => targets
+                .take_while(|target| !is_star(&target["val"]))
+                .nth(usize::try_from(number - 1).ok()?),
             None => targets
                 .find(|target| names(&open(node).1["fields"]) == [tree::text(&target["name"])]),
         };
         Some(&target?["val"])
     }
 
-    /// The last part of a column reference, unless another table qualifies it.
-    fn name<'n>(&self, node: &'n Value) -> Option<&'n str> {
+    /// The last part of a column reference, unless another table qualifies it. A number can denote a column of `*`.
+    fn name<'n>(&'n self, node: &'n Value) -> Option<&'n str> {
+        if let Some(number) = tree::integer(node) {
+            let first = &open(&self.query["target_list"][0]).1["val"];
+            let parts = names(&open(first).1["fields"]);
+            let column = self.table.columns.get(usize::try_from(number - 1).ok()?)?;
+            return (parts == [self.alias, ""] || parts == [""] && self.is_only_item)
+                .then_some(&column.name);
+        }
         let mut parts = names(&fields(node, "ColumnRef")?["fields"]);
         parts.pop().filter(|_| parts.last().is_none_or(|alias| *alias == self.alias))
     }
+}
+
+fn is_star(node: &Value) -> bool {
+    ["fields", "indirection"]
+        .iter()
+        .any(|name| list(&open(node).1[*name]).iter().any(|it| open(it).0 == "AStar"))
 }

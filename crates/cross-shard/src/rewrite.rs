@@ -66,8 +66,9 @@ impl<'a> Execution<'a> {
     }
 
     /// The expressions that borrow the rows that the statement may change, each preceded by a comma. They refer to the
-    /// parameters whose numbers are added to `used`, by their positions there.
-    pub fn borrowing(&self, used: &mut Vec<usize>) -> String {
+    /// parameters whose numbers are added to `used`, by their positions there. Unless the statement `is_next`,
+    /// others can change which rows its LIMIT selects.
+    pub fn borrowing(&self, used: &mut Vec<usize>, is_next: bool) -> String {
         let mut sql = String::new();
         for reference in self.analysis.tables() {
             let (shards, planned) = (self.shards(reference), reference.planned.as_ref());
@@ -88,7 +89,7 @@ impl<'a> Execution<'a> {
             }
             let arguments =
                 format!("{}, '{shards}', {}", quote::literal(&reference.sql), remote(&condition));
-            sql += &match planned.and_then(|rows| rows.first.as_ref()) {
+            sql += &match planned.and_then(|rows| rows.first.as_ref()).filter(|_| is_next) {
                 Some((order, count)) => {
                     let locking = self
                         .analysis

@@ -522,8 +522,9 @@ impl Forwarder<'_, '_> {
             format!("select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true)"),
             Vec::new(),
         );
-        for Statement { analysis, .. } in writers {
-            sql += &Execution { analysis, ..execution }.borrowing(&mut used);
+        for Statement { number, analysis, .. } in writers {
+            sql += &Execution { analysis, ..execution }
+                .borrowing(&mut used, *number == statements[0].number);
         }
         // Deferred constraints must see the borrowed rows.
         shards.transaction.has_deferred_triggers = true;

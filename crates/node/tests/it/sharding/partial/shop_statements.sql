@@ -84,3 +84,6 @@ begin ;; create temp view mine as table account ;; create temp table account as 
     select (select sum(k) from mine), (select sum(k) from account), count(*) from public.account ;; rollback
 begin ;; declare c cursor for select k from account order by k for update ;; fetch c ;; update account set v = 5 where current of c ;;
     fetch c ;; update account set v = 5 where current of c ;; fetch c ;; update account set v = 5 where current of c returning k ;; commit
+select *, rank() over (order by k) from account group by 1 order by 1
+delete from label where ctid in (select ctid from label order by k limit 4 for update);
+    delete from label where ctid in (select ctid from label order by k limit 4 for update) ;; select sum(k) from label
