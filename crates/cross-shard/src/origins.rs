@@ -13,6 +13,9 @@ use crate::scope::{Condition, Scope};
 /// Ends the recursion through an invalid WITH RECURSIVE.
 const DEPTH_MAX: usize = 8;
 
+/// For each unique index, some of its columns with the array of their inserted values.
+pub(crate) type Conflicts = Vec<Vec<(String, String)>>;
+
 /// Where the values of a column come from.
 enum Origin<'a> {
     /// A query of one column that reads no table.
@@ -78,8 +81,8 @@ impl<'a> Tracer<'a> {
         (filters, selected_by)
     }
 
-    /// Conditions for the rows `t` with which the rows of an `INSERT` can conflict.
-    pub(crate) fn conflicts(self, insert: &'a Value, table: &Table) -> Option<String> {
+    /// The rows with which those of an `INSERT` can conflict.
+    pub(crate) fn conflicts(self, insert: &'a Value, table: &Table) -> Conflicts {
         let inferred = list(&insert["on_conflict_clause"]["infer"]["index_elems"]);
         let is_inferred = |name: &String| inferred.iter().any(|it| open(it).1["name"] == **name);
         let has_columns =
@@ -87,22 +90,19 @@ impl<'a> Tracer<'a> {
         let equality = |name: &String| {
             let (r#type, place) =
                 (table.column(name)?.r#type.as_ref()?, inserted_position(insert, table, name)?);
-            let cast = format!("::{type}");
+            let cast = (!r#type.ends_with(']')).then(|| format!("::{type}"))?;
             let Origin::Constants(query) =
                 self.query(&insert["select_stmt"], Wanted::Position(place), &cast)?
             else {
                 return None;
             };
-            Some(format!(" and t.{} in (select c{cast} from ({query}) v (c))", quote::ident(name)))
+            Some((name.clone(), format!("array(select c{cast} from ({query}) v (c))")))
         };
         let indexes =
             table.unique.iter().filter(|columns| !has_columns || columns.iter().all(is_inferred));
-        let all: Vec<_> = indexes
-            .map(|columns| {
-                format!("true{}", String::from_iter(columns.iter().filter_map(equality)))
-            })
-            .collect();
-        (!all.is_empty()).then(|| format!("({})", all.join(" or ")))
+        let all: Conflicts =
+            indexes.map(|columns| columns.iter().filter_map(equality).collect()).collect();
+        if all.is_empty() { vec![Vec::new()] } else { all }
     }
 
     fn links(self, scope: &Scope<'a>, place: usize, condition: &Condition<'a>) -> Vec<Link<'a>> {

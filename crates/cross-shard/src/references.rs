@@ -13,7 +13,7 @@ use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, 
 
 use crate::grouping::Grouping;
 use crate::names::{Names, is_cte};
-use crate::origins::{self, Tracer};
+use crate::origins::{self, Conflicts, Tracer};
 use crate::parameters::Key;
 use crate::plan::Selection;
 use crate::refusal::Refusal;
@@ -62,6 +62,7 @@ pub(crate) struct Reference {
     /// See [`Tracer::joins`], also for the next field.
     pub(crate) joins: Vec<String>,
     pub(crate) selected_by: Option<usize>,
+    pub(crate) conflicts: Option<Conflicts>,
     /// The rows that the plan needs.
     pub(crate) planned: Option<Selection>,
     /// The columns that a `COPY` of the table returns.
@@ -283,10 +284,11 @@ impl Finder<'_> {
         let is_upsert = !insert["on_conflict_clause"].is_null();
         let (table, tracer) = (self.known.table(&insert["relation"]), Tracer::new(self.statement));
         self.found.has_upsert |= is_upsert;
+        let has_conflicts = is_upsert && self.known.schema.is_guarded;
         let access = if is_upsert { Access::Upsert } else { Access::Insert };
         if let Some((reference, table)) = self.add(insert, &insert["relation"], access).zip(table) {
             reference.keys = inserted_keys(insert, table);
-            reference.joins.extend(is_upsert.then(|| tracer.conflicts(insert, table)).flatten());
+            reference.conflicts = has_conflicts.then(|| tracer.conflicts(insert, table));
         }
     }
 

@@ -78,6 +78,12 @@ impl<'a> Execution<'a> {
             {
                 continue;
             }
+            if let Some(conflicts) = self.conflicts(reference) {
+                let (table, conflicts) =
+                    (quote::literal(&reference.sql), local(&renumber(&conflicts, used)));
+                sql += &format!(", synapsedb.borrow_conflicts({table}, '{shards}', {conflicts})");
+                continue;
+            }
             let condition = renumber(&self.condition(reference), used);
             if expression::parameters(&condition).next().is_some() {
                 // This gives the parameters their types.
@@ -223,28 +229,52 @@ impl<'a> Execution<'a> {
         format!("synapsedb.scan_shards({example}, '{ticket}', '{shards}', {})", remote(&condition))
     }
 
-    fn condition(&self, reference: &Reference) -> String {
-        let is_typed = |number: usize| {
-            let is_inferred = reference.access != Access::Read || reference.planned.is_none();
+    /// Whether the parameters of an expression have the same types as in the statement.
+    fn is_typed(&self, reference: &Reference, sql: &str) -> bool {
+        let is_inferred = reference.access != Access::Read || reference.planned.is_none();
+        expression::parameters(sql).all(|number| {
             let parameter = self.parameters.get(number.wrapping_sub(1));
             parameter.is_some_and(|it| {
                 it.r#type != 0 || is_inferred && self.analysis.has_one_type(number)
             })
+        })
+    }
+
+    /// The last argument of `synapsedb.borrow_conflicts()`.
+    fn conflicts(&self, reference: &Reference) -> Option<String> {
+        let key = self
+            .key_values(reference)
+            .map(|(name, values)| (name.to_owned(), format!("array[{values}]")));
+        let index = |columns: &Vec<(String, String)>| {
+            let known =
+                key.iter().chain(columns.iter().filter(|(_, sql)| self.is_typed(reference, sql)));
+            let members = known
+                .map(|(name, sql)| format!("{}, synapsedb.canonical({sql})", quote::literal(name)));
+            format!("pg_catalog.jsonb_build_object({})", Vec::from_iter(members).join(", "))
         };
+        Some(format!(
+            "array[{}]",
+            Vec::from_iter(reference.conflicts.as_ref()?.iter().map(index)).join(", ")
+        ))
+    }
+
+    fn condition(&self, reference: &Reference) -> String {
+        // A key can come from a join or an enclosing query, and is then in no other condition.
+        let key = self
+            .key_values(reference)
+            .map(|(name, values)| format!("t.{} in ({values})", quote::ident(name)));
         let planned = reference.planned.as_ref().map_or("true", |rows| &rows.condition);
         let filters = reference
             .filters
             .iter()
             .filter(|_| reference.planned.is_none())
             .chain(&reference.joins);
-        let filters = filters.filter(|sql| expression::parameters(sql).all(is_typed));
-        filters
-            .chain(&self.key_condition(reference))
-            .fold(planned.to_owned(), |all, sql| all + " and " + sql)
+        let filters = filters.filter(|sql| self.is_typed(reference, sql));
+        filters.chain(&key).fold(planned.to_owned(), |all, sql| all + " and " + sql)
     }
 
-    /// A key can come from a join or an enclosing query, and is then in no other condition.
-    fn key_condition(&self, reference: &Reference) -> Option<String> {
+    /// The column of the shard key, and the list of its values.
+    fn key_values<'r>(&self, reference: &'r Reference) -> Option<(&'r str, String)> {
         let table = reference.table.as_ref()?;
         let literal = |value: &String| match table.r#type {
             KeyType::Integer => Some(value.trim().parse::<i64>().ok()?.to_string()),
@@ -252,7 +282,7 @@ impl<'a> Execution<'a> {
         };
         let values: Option<Vec<_>> =
             self.analysis.keys(reference, self.parameters)?.iter().map(literal).collect();
-        Some(format!("t.{} in ({})", quote::ident(&table.key), values?.join(", ")))
+        Some((&table.key, values?.join(", ")))
     }
 }
 

@@ -222,6 +222,36 @@ begin
 end
 $borrow$;
 
+-- Like borrow(), for an upsert, which also conflicts with rows that its role cannot read. Each element of `indexes` maps columns of a
+-- unique index to the text of an array of the inserted values.
+create or replace function synapsedb.borrow_conflicts(target regclass, shards bigint, indexes jsonb[]) returns void
+language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    ignored text;
+begin
+    ignored := synapsedb.borrow_conflicts_as(current_user, target, shards, indexes);
+end
+$invoker$;
+
+create or replace function synapsedb.borrow_conflicts_as(claimed name, target regclass, shards bigint, indexes jsonb[]) returns void
+language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $conflicts$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
+    described constant jsonb := synapsedb.describe_table(target);
+    condition text;
+begin
+    if described is null then
+        return;
+    elsif caller is null or not has_any_column_privilege(caller, target, 'insert') then
+        raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
+    end if;
+    select string_agg(coalesce((select string_agg(format('t.%I = any (%L)', key, value), ' and ') from jsonb_each_text(i)
+        where key = described ->> 'key' or described -> 'unique' @> jsonb_build_array(jsonb_build_array(key))), 'true'), ' or ')
+    into condition from unnest(indexes) i;
+    perform synapsedb.borrow_rows(caller, target, shards, null, jsonb_build_object('condition', 'true', 'related', '(' || condition || ')'));
+end
+$conflicts$;
+
 -- What borrow_first() needs of tables that its caller cannot read.
 create or replace function synapsedb.candidate_sql(target regclass, out name text, out shard text, out key_text text, out stored bigint)
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $sql$

@@ -39,6 +39,8 @@ begin ;; set local app.tenant = 'tenant 3' ;; select count(*) from secret ;; del
     set local app.tenant = 'z' ;; select count(*) from secret ;; commit
 begin ;; truncate secret ;; set local app.tenant = 'z' ;; insert into secret select g, g from generate_series(1, 9) g ;; commit
 begin ;; set local app.tenant = 'z' ;; table secret order by n ;; commit
+alter policy own on secret using (false) with check (true) ;;
+    insert into secret values ('1', 1), ('2', 2), ('3', 3), ('4', 4), ('5', 5), ('6', 6) on conflict do nothing
 alter policy own on secret using (n in (select id from kind) or n > 3 and current_setting('application_name') = 'web')
 begin ;; set local application_name = 'web' ;; table secret order by n ;; commit
 select greet()
