@@ -274,8 +274,10 @@ impl Forwarder<'_, '_> {
             )?)?,
             covers_routines: permit.covers_routines(),
             statements: Vec::new(),
+            // In PostgreSQL 18, an Execute starts an implicit transaction block, which a Query would leave open.
             shares_transaction: writes
-                || all.len() == 1
+                || self.data[self.at] != b'Q'
+                    && all.len() == 1
                     && first.analysis.is_query
                     && !matches!(&*verb(text), "call" | "do"),
         };
