@@ -50,6 +50,7 @@ pub(crate) struct Reference {
     pub(crate) query: Option<String>,
     pub(crate) location: usize,
     pub(crate) has_alias: bool,
+    pub(crate) renames_columns: bool,
     pub(crate) access: Access,
     /// See [`crate::names::Relation`].
     pub(crate) is_restricted: bool,
@@ -336,6 +337,7 @@ impl Finder<'_> {
             table: self.known.table(relation).cloned(),
             query: self.known.view(relation).cloned(),
             location: tree::location(relation),
+            renames_columns: !lacks(&relation["alias"], &["colnames"]),
             has_alias: !relation["alias"].is_null(),
             access,
             is_restricted: self.known.relation(relation).is_some_and(|it| it.is_restricted),

@@ -83,13 +83,14 @@ impl Analysis {
             has_collation: is_opaque || this.mentions("collate"),
             changes_settings: this.mentions("set_config"),
         };
-        let scans = reader.scans(&plan);
+        let mut scans = reader.scans(&plan);
         let has_one_limit = this.references.limits.len() == 1 && this.references.locking.len() <= 1;
         let (mut tables, mut hidden) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         for reference in this.tables_mut() {
             tables.entry(reference.qualified().to_owned()).or_default().push(reference);
         }
         for (table, mut references) in tables {
+            ignore_renamed_filters(&references, &mut scans, is_opaque);
             let scans: Vec<_> = scans.iter().filter(|scan| scan.table.qualified == table).collect();
             for reference in &mut references {
                 select_rows(reference, &scans, is_opaque);
@@ -133,6 +134,20 @@ impl Analysis {
     fn mentions(&self, word: &str) -> bool {
         self.text.to_ascii_lowercase().contains(word)
             || self.views.values().any(|view| view.mentions(word))
+    }
+}
+
+/// A plan names columns by their aliases, which can be the names of other columns. Those of a hidden scan are unknown.
+fn ignore_renamed_filters(references: &[&mut Reference], scans: &mut [Scan<'_>], is_opaque: bool) {
+    let is_own =
+        |scan: &&mut Scan<'_>| references.iter().any(|it| it.qualified() == scan.table.qualified);
+    let own: Vec<_> = scans.iter_mut().filter(is_own).collect();
+    let named = references.iter().filter(|it| it.access < Access::Insert).count();
+    if references.iter().any(|it| it.renames_columns) || is_opaque && own.len() > named {
+        for scan in own {
+            scan.rows =
+                Selection { shards: ShardSet::ALL, condition: "true".to_owned(), first: None };
+        }
     }
 }
 

@@ -89,3 +89,4 @@ begin ;; declare c cursor for select k from account order by k for update ;; fet
 select *, rank() over (order by k) from account group by 1 order by 1
 delete from label where ctid in (select ctid from label order by k limit 4 for update);
     delete from label where ctid in (select ctid from label order by k limit 4 for update) ;; select sum(k) from label
+select count(*) from account a (kind, k) where k = 1
