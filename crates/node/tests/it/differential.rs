@@ -40,6 +40,42 @@ async fn generated_statements_match_a_plain_server_on_postgresql_18() {
     run_seeds(&bin_dir, 101).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn generated_statements_on_sharded_tables_match_a_plain_server() {
+    let deployment = Deployment::Temporary(binary(), 3);
+    let mut harness = Harness::start(deployment, &programs(None).unwrap()).await.unwrap();
+    let grammar = Grammar::built_in(Storage::Sharded { replicas: Some(2) }).unwrap();
+    let one_scenario = Campaign { no_shrink: true, ..campaign(1, 1) };
+    let report = one_scenario.run(&mut harness, &grammar).await.unwrap();
+    let (statistics, total) = (&report.statistics, report.statistics.total);
+    assert!(report.failed_seeds.is_empty() && statistics.check_refusals().is_ok(), "{statistics}");
+    assert!(total.errors < total.statements / 20, "{statistics}");
+    assert!(total.with_rows > total.statements / 2, "{statistics}");
+
+    // A listed refusal changes neither side. The test must notice the difference that follows it.
+    let script = Script::parse(
+        "create table t (id int primary key); insert into t select generate_series(1, 20)
+         /* placement */ select synapsedb.distribute('t', 'id', 2)
+         update t set id = id + 100
+         table t
+         select current_setting('port')",
+    );
+    let failure = harness.replay(&script).await.unwrap().unwrap();
+    assert!(failure.detail.starts_with("select current_setting"), "{failure}");
+}
+
+fn campaign(seed: u64, statements: usize) -> Campaign {
+    Campaign {
+        seed,
+        statements,
+        jobs: 4,
+        keep_going: false,
+        no_shrink: false,
+        shrink_seconds: 30,
+        output: Path::new(env!("CARGO_TARGET_TMPDIR")).join("differential"),
+    }
+}
+
 async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
     let mut harness = Harness::start(Deployment::Temporary(binary(), 3), bin_dir).await.unwrap();
     for script in include_str!("differential.sql").split("\n\n") {
@@ -47,15 +83,7 @@ async fn run_seeds(bin_dir: &Path, seed: u64) -> Harness {
             panic!("{script}\n{failure}");
         }
     }
-    let campaign = Campaign {
-        seed,
-        statements: STATEMENTS,
-        jobs: 4,
-        keep_going: false,
-        no_shrink: false,
-        shrink_seconds: 30,
-        output: Path::new(env!("CARGO_TARGET_TMPDIR")).join("differential"),
-    };
+    let campaign = campaign(seed, STATEMENTS);
     let report =
         campaign.run(&mut harness, &Grammar::built_in(Storage::Replicated).unwrap()).await.unwrap();
     assert!(report.failed_seeds.is_empty(), "failed seeds: {:?}", report.failed_seeds);
