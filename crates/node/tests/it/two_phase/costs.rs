@@ -53,6 +53,8 @@ async fn a_commit_overtakes_a_stalled_commit_and_keeps_its_timestamp() {
     let cluster = exclusive_tolerant().await;
     let origin = cluster.node(1);
     transactions::create(&cluster, "create table overtaken (id int primary key)").await;
+    // A node opens its first commit session on demand, and the warm-up may have run on another node.
+    commit_with_retries(&client(&cluster, 1, "all").await, "select").await;
     let first = "select pid from pg_stat_activity where application_name = 'synapsedb commit'
         order by backend_start limit 1";
     let first: u32 = origin.agent_server().value(first).await.parse().unwrap();
