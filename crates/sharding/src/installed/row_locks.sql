@@ -56,7 +56,8 @@ $decode$;
 
 -- Runs a statement of the owner without the table's triggers and rules, and returns the number of rows.
 create or replace function synapsedb.call_without_triggers(role oid, path text, statement text) returns bigint language plpgsql
-set search_path = pg_catalog, pg_temp set session_replication_role = replica as $call$
+set search_path = pg_catalog, pg_temp set session_replication_role = replica
+set synapsedb.is_internal_write = on as $call$
 begin
     return (select n from synapsedb.call_as(role, path, statement, null) as r (n bigint));
 end

@@ -130,6 +130,37 @@ begin
 end
 $note$;
 
+-- Under session_replication_role = replica, a client can write other owners' rows without the votes that would revoke
+-- their read leases. The agent and the callers of call_without_triggers() respect ownership.
+create or replace function synapsedb.note_unchecked_write() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $note$
+begin
+    if not (session_user = current_user and starts_with(current_setting('application_name'), 'synapsedb '))
+        and current_setting('synapsedb.is_internal_write', true) is distinct from 'on'
+    then
+        perform synapsedb.end_read_leases();
+    end if;
+    return null;
+end
+$note$;
+
+-- Creates or removes the replica trigger that calls note_unchecked_write(). Apply workers recognize by its name that it
+-- is not user code. It takes no lock that would make an upgrade wait for VACUUM.
+create or replace function synapsedb.put_lease_trigger(relation oid, is_wanted boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $put$
+declare
+    function constant regproc := 'synapsedb.note_unchecked_write';
+    existing record;
+begin
+    select oid, tgenabled into existing from pg_trigger where tgrelid = relation and tgfoid = function;
+    if existing.tgenabled::text is distinct from (case when is_wanted then 'R' end) then
+        perform synapsedb.lock_settings_triggers(relation), synapsedb.delete_trigger(existing.oid);
+        perform synapsedb.insert_trigger(relation, 'synapsedb_internal', function, 62, 'R', '{}', '') where is_wanted;
+        perform synapsedb.override_relation(relation, has_triggers => true);
+    end if;
+end
+$put$;
+
 -- The trigger function with these statements. Equal tables share one.
 create or replace function synapsedb.shard_trigger_function(code text) returns regproc language plpgsql strict
 set search_path = pg_catalog, pg_temp as $function$
@@ -203,6 +234,7 @@ begin
             case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
                 when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
             case when t.key is null then 62 else 34 end);
+        perform synapsedb.put_lease_trigger(t.oid, t.key is not null);
         if t.relkind = 'r' and (exists (select from synapsedb.placement)
             or exists (select from pg_trigger where (tgrelid, tgname) = (t.oid, '!synapsedb_placement')))
         then
@@ -261,6 +293,7 @@ $after$;
 drop function if exists synapsedb.refuse_unnamed_calls();
 
 revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(),
+    synapsedb.note_unchecked_write(), synapsedb.put_lease_trigger(oid, boolean),
     synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[]) from public;
 
 do $triggers$

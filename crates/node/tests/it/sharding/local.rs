@@ -34,6 +34,7 @@ async fn shard_local_statements_are_cheap_and_never_stale() {
     visits(&sharded).await;
     undecoded_commits(&sharded).await;
     unapplied_commits(&sharded).await;
+    changes_without_votes(&sharded).await;
     votes_and_moves(&sharded).await;
     sharded.assert_agreement().await;
 }
@@ -184,21 +185,33 @@ async fn unapplied_commits(sharded: &Sharded) {
         let rows = if let Ok(rows) = early { rows } else { result.await };
         assert_eq!(rows.unwrap().join(" "), expected, "{statements:?}");
     }
-    // DDL outlasts the promise behind a lease, and prevents the next one.
-    let admin = sharded.cluster.node(sharded.nodes[0]).agent_server().session().await;
+}
+
+/// A change that takes no vote outlasts the promise behind a lease, and prevents the next one.
+async fn changes_without_votes(sharded: &Sharded) {
+    let (primary, b) = (sharded.cluster.node(sharded.nodes[0]), sharded.keys[1]);
+    let (admin, direct) = (primary.agent_server().session().await, primary.session().await);
+    retry(&admin, "grant set on parameter session_replication_role to public").await;
+    let unchecked =
+        format!("set local session_replication_role = replica; update t set v = 9 where k = {b}");
     let promise = "select pg_sequence_last_value('synapsedb.lease_promise') where synapsedb.promise_read_lease(250)";
-    let mut end = String::new();
-    eventually("the primary promises", NOTICED, async || {
-        end = retry(&admin, promise).await.pop().ok_or_else(String::new)?;
-        Ok(())
-    })
-    .await;
-    let sql = format!(
-        "begin; comment on table t is ''; select date_part('epoch', clock_timestamp()) * 1000 + 1 >= {end}"
-    );
-    assert_eq!(retry(&writer, &sql).await, ["t"]);
-    assert_eq!(retry(&admin, promise).await, [""; 0]);
-    retry(&writer, "commit").await;
+    let endpoint = sharded.session().await;
+    for (writer, change) in [(&direct, unchecked.as_str()), (&endpoint, "comment on table t is ''")]
+    {
+        let mut end = String::new();
+        eventually("the primary promises", NOTICED, async || {
+            end = retry(&admin, promise).await.pop().ok_or_else(String::new)?;
+            Ok(())
+        })
+        .await;
+        let sql = format!(
+            "begin; {change}; select date_part('epoch', clock_timestamp()) * 1000 + 1 >= {end}"
+        );
+        assert_eq!(retry(writer, &sql).await, ["t"], "{change}");
+        assert_eq!(retry(&admin, promise).await, [""; 0], "{change}");
+        retry(writer, "commit").await;
+        assert_eq!(retry(&endpoint, &format!("select v from t where k = {b}")).await, ["9"]);
+    }
 }
 
 async fn votes_and_moves(sharded: &Sharded) {

@@ -30,7 +30,6 @@ use synapsedb_pg::sql::{commits, targets};
 use super::context::SessionContext;
 use super::routing::router_settings::raise;
 use crate::config::Endpoint;
-use crate::servers::settings::Settings;
 use local::{DeferredWait, Visit};
 use remote::Wait;
 
@@ -69,8 +68,6 @@ struct Transaction {
     owes_wait: bool,
     /// It may have chosen another isolation level than `READ COMMITTED`.
     may_keep_snapshot: bool,
-    /// It may write without triggers, and thus to other owners' shards without their votes.
-    bypasses_owners: bool,
     visit: Visit,
     /// It stays on its node.
     is_bound: bool,
@@ -127,24 +124,18 @@ impl Transaction {
     }
 
     /// Records the settings that restrict shard-local statements.
-    fn note_settings(&mut self, text: &[u8], traits: Flags, session: &Settings) {
-        const ROLE: &str = "session_replication_role";
+    fn note_settings(&mut self, text: &[u8], traits: Flags) {
         if traits.has(Flags::UTILITY.with(Flags::MAY_SET).with(Flags::SETS_LOCALLY)) {
             self.may_keep_snapshot |=
                 contains(text, b"repeatable") || contains(text, b"serializable");
-            self.bypasses_owners |= contains(text, ROLE.as_bytes());
         }
-        self.bypasses_owners |= traits.has(Flags::WRITES.with(Flags::CALLS))
-            && session.get(ROLE).is_some_and(|role| role.eq_ignore_ascii_case("replica"));
     }
 }
 
 impl ShardState {
     /// Whether [`Self::take_checks`] returns anything.
     pub(super) fn has_checks(&self) -> bool {
-        self.transaction.has_deferred_triggers
-            || self.transaction.bypasses_owners
-            || !self.transaction.row_locks.is_empty()
+        self.transaction.has_deferred_triggers || !self.transaction.row_locks.is_empty()
     }
 
     /// The statements that complete the transaction's writes, after which the server knows the required votes.
@@ -155,18 +146,11 @@ impl ShardState {
         let claim = || {
             format!("select synapsedb.claim_row_locks({})", quote::literal(&format!("[{locks}]")))
         };
-        let leases = std::mem::take(&mut self.transaction.bypasses_owners)
-            .then(|| "select synapsedb.end_read_leases()".to_owned());
         let has_routine = triggers.is_some()
             && self.transaction.remote.has_routine
             && self.has_deferrable_triggers();
         let permit = has_routine.then(|| Permit::ROUTINES_SQL.to_owned());
-        permit
-            .into_iter()
-            .chain(triggers)
-            .chain(leases)
-            .chain((!locks.is_empty()).then(claim))
-            .collect()
+        permit.into_iter().chain(triggers).chain((!locks.is_empty()).then(claim)).collect()
     }
 
     /// Whether the database has distributed tables.

@@ -240,7 +240,7 @@ impl Forwarder<'_, '_> {
         if takes_lock || demand.may_take_advisory_lock || traits.has(Flags::END) {
             transaction.expire_catch_up();
         }
-        transaction.note_settings(&text, traits, self.settings.wanted());
+        transaction.note_settings(&text, traits);
         transaction.is_bound |= demand.needs_primary
             || demand.uses_start_time
             || takes_lock
