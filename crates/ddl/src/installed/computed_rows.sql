@@ -97,7 +97,8 @@ begin
         return null;
     elsif partial is not null then
         raise exception 'cannot rewrite partially stored table % with values that are not immutable', partial
-            using errcode = 'feature_not_supported', detail = 'Its replicas could compute different values. Nothing was changed.',
+            using errcode = 'feature_not_supported', detail = 'Its replicas could compute different values. '
+                'A function in SQL or a procedural language never counts as immutable. Nothing was changed.',
             hint = 'Add a column without a default, and fill it with UPDATE.';
     end if;
     select jsonb_agg(synapsedb.publish_computed_columns(relation, names, place, path) order by place) into tables from (

@@ -42,6 +42,7 @@ create function synapsedb.load_shards(placements jsonb) returns void language pl
 declare
     t record;
     rows jsonb;
+    checks integer;
 begin
     analyze synapsedb.restore_version, synapsedb.restore_committed;
     create unlogged table synapsedb.restore_start as select distinct on (1, 2) relation, n as shard, position, converted_at
@@ -58,6 +59,11 @@ begin
         if t.shards & ~(select coalesce(bit_or(1::bigint << shard), 0) from synapsedb.restore_start where relation = t.relation) <> 0 then
             raise exception 'the backup lacks shards of table %; choose another recovery target', t.relation;
         end if;
+        -- An old row need not satisfy a check that uses the time or a replaced function. Earlier releases cannot suspend checks.
+        checks := (select relchecks from pg_class where oid = t.relation and to_regproc('synapsedb.override_relation') is not null);
+        if checks > 0 then
+            perform synapsedb.override_relation(t.relation, checks => 0);
+        end if;
         for rows in
             select jsonb_agg(jsonb_build_array(true, v)) from (
                 select v, sum(pg_column_size(v)) over (rows unbounded preceding) as bytes
@@ -69,6 +75,9 @@ begin
         loop
             perform synapsedb.replace_rows(jsonb_build_array(jsonb_build_object('table', t.relation, 'columns', t.names, 'rows', rows)));
         end loop;
+        if checks > 0 then
+            perform synapsedb.override_relation(t.relation, checks => checks);
+        end if;
     end loop;
     update synapsedb.placement set nodes = placements -> relation::text -> 'nodes';
     drop table synapsedb.restore_wanted, synapsedb.restore_version, synapsedb.restore_committed, synapsedb.restore_start cascade;

@@ -10,14 +10,15 @@ create unlogged table if not exists synapsedb.referenced_row (
     primary key (xid, relation, condition)
 );
 
--- Whether some node stores referencing rows without their parents.
+-- Whether some node stores referencing rows without their parents. The placement does not list a node that has just joined.
 create or replace function synapsedb.lacks_parents(reference pg_catalog.pg_constraint) returns boolean language plpgsql stable
 set search_path = pg_catalog, pg_temp as $lacks$
 begin
     return exists (select from synapsedb.placement parent cross join jsonb_each(parent.nodes) n
         left join synapsedb.placement child on child.relation = reference.conrelid
         where parent.relation = reference.confrelid
-            and coalesce(synapsedb.shard_set(child.nodes -> n.key -> 'stored'), -1) & ~synapsedb.shard_set(n.value -> 'stored') <> 0);
+            and coalesce(synapsedb.shard_set(child.nodes -> n.key -> 'stored'), -1) & ~synapsedb.shard_set(n.value -> 'stored') <> 0)
+        or (synapsedb.local_shards(reference.conrelid)).stored & ~(synapsedb.local_shards(reference.confrelid)).stored <> 0;
 end
 $lacks$;
 
@@ -33,12 +34,17 @@ begin
             return;
         end if;
     end if;
-    if synapsedb.has_local_row(child, (select format('num_nulls(%s) = 0', string_agg(format('t.%I', attname), ', '))
-        from pg_attribute where attrelid = child and attnum = any (reference.conkey)))
+    -- VALIDATE CONSTRAINT admits writers, whose rows would reach the other nodes before the statement.
+    execute format('lock table only %s in share mode', child);
+    -- The snapshot of a higher isolation level can miss rows.
+    if current_setting('transaction_isolation') <> 'read committed' and pg_relation_size(child) > 0
+        or synapsedb.has_local_row(child, (select format('num_nulls(%s) = 0', string_agg(format('t.%I', attname), ', '))
+            from pg_attribute where attrelid = child and attnum = any (reference.conkey)))
     then
         raise exception 'cannot validate the existing rows of table % against partially stored table %', child, reference.confrelid::regclass
             using errcode = 'feature_not_supported', detail = 'Nothing was changed.',
-            hint = 'Add the foreign key with NOT VALID. It is then enforced for all later writes.';
+            hint = 'Add the foreign key with NOT VALID. It is then enforced for all later writes. '
+                'To change the type of its columns, drop the foreign key first.';
     end if;
 end
 $check$;

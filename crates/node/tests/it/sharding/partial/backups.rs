@@ -14,7 +14,8 @@ const SETUP: &str = "create type mood as enum ('calm');
     create table blocked (id int primary key);
     create type size as enum ('big');
     create table converted (k int primary key, n int);
-    create table labeled (k int primary key, size size default 'big');
+    create function lowest() returns int stable return 0;
+    create table labeled (k int primary key check (k > lowest()), size size default 'big');
     insert into converted select g, g from generate_series(1, 50) g;
     insert into labeled select generate_series(1, 50);
     create table late (k int primary key, v int);
@@ -46,6 +47,7 @@ async fn a_restore_has_every_shard_as_of_its_target() {
         retry(&session, sql).await;
     }
     converts_rows(&sharded).await;
+    retry(&session, "create or replace function lowest() returns int stable return 99").await;
     let (expected, time) = (retry(&session, ROWS).await, retry(&session, "select now()").await);
     retry(&session, "truncate late").await;
     retry(&session, "insert into late select generate_series(1, 30)").await;
@@ -57,6 +59,9 @@ async fn a_restore_has_every_shard_as_of_its_target() {
 
     crate::backup::restore(cluster, &time[0]).await;
     assert_eq!(retry(&sharded.session().await, ROWS).await, expected);
+    cluster.all_show("select relchecks from pg_class where relname = 'labeled'", &["1"]).await;
+    let relaxed = "create or replace function lowest() returns int stable return 0";
+    retry(&sharded.session().await, relaxed).await;
     await_placement(cluster, 3, 2).await;
     assert_stored(cluster, "renamed", 2).await;
     recovers_unapplied_changes(cluster).await;

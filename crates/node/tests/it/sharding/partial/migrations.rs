@@ -12,6 +12,7 @@ use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
 use crate::{NOTICED, drivers};
 
 const TABLES: &str = "create domain amount as int;
+    create function same(i int) returns int immutable return i;
     create table kind (id int primary key);
     create table item (k int primary key, n int, m int, s varchar(9), big bigint, d amount, long text, unique (k, m));
     create table part (k int, id int, n int, primary key (k, id));
@@ -26,17 +27,28 @@ const VIOLATIONS: [&str; 3] = [
     "insert into lone (k) values ($K)",
 ];
 /// Requests, and a part of their error messages.
-const REFUSALS: [(&str, &str); 10] = [
+const REFUSALS: [(&str, &str); 11] = [
     ("create unique index concurrently on item (big)", "does not include the key"),
     ("create unique index concurrently on lone (number)", "does not include the key"),
     ("alter table lone add unique (number)", "does not include the key"),
     ("alter table lone alter k type bigint using k + 1", "could change the values of key"),
     ("alter table lone alter k type text", "could change the values of key"),
     ("alter table item add u uuid default gen_random_uuid()", "not immutable"),
+    ("alter table item alter n type bigint using same(n)", "not immutable"),
     ("alter table item add check (m > 0) not valid", "although it is NOT VALID"),
     ("alter domain amount add check (value < 100) not valid", "although it is NOT VALID"),
     ("truncate kind; alter table lone add foreign key (id) references kind", "after writes"),
     ("delete from kind; alter table lone add foreign key (id) references kind", "after writes"),
+];
+/// The same for the fully stored child that `migrations.sql` creates.
+const CHILD_REFUSALS: [(&str, &str); 4] = [
+    ("alter table note add foreign key (k) references item", "existing rows"),
+    ("alter table note alter k type bigint", "existing rows"),
+    (
+        "begin isolation level repeatable read ;; alter table note add foreign key (other) references item",
+        "existing rows",
+    ),
+    ("select synapsedb.distribute('note', 'id', replicas => 2)", "does not connect the shard keys"),
 ];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,13 +71,7 @@ async fn migrations_have_the_results_and_errors_of_a_single_server() {
         retry(&session, &sql).await;
         retry(&plain, &sql).await;
     }
-    let mut mismatches = Vec::new();
-    for (sql, reason) in REFUSALS {
-        let result = attempt(&session, &[sql]).await;
-        if !result.as_ref().is_err_and(|error| error.0 == "0A000" && error.1.contains(reason)) {
-            mismatches.push(format!("{sql}: {result:?}"));
-        }
-    }
+    let mut mismatches = missing_refusals(&session, &REFUSALS).await;
     for entry in entries(&include_str!("migrations.sql").replace("$K", &key)) {
         let got = outcome(&session, &entry).await;
         // A single server would keep an invalid index.
@@ -74,19 +80,26 @@ async fn migrations_have_the_results_and_errors_of_a_single_server() {
             mismatches.push(format!("{entry}: {got}, but expected {expected}"));
         }
     }
+    mismatches.extend(missing_refusals(&session, &CHILD_REFUSALS).await);
     assert!(mismatches.is_empty(), "{mismatches:#?}");
     assert_refused(&session, "delete from lone", "violates foreign key").await;
-    assert_refused(
-        &session,
-        "alter table note add foreign key (k) references item",
-        "existing rows",
-    )
-    .await;
+    a_validation_blocks_the_writers_of_the_child(&sharded).await;
     a_violation_after_the_trial_never_commits(&sharded, &key).await;
     a_child_and_the_deletion_of_its_parent_conflict(&sharded, &key).await;
     cluster.all_show("select indexrelid::regclass from pg_index where not indisvalid", &[]).await;
     command(cluster, &["schema", "diff"]).await;
     assert_stored(cluster, "item", 2).await;
+}
+
+async fn missing_refusals(session: &Session, refusals: &[(&str, &str)]) -> Vec<String> {
+    let mut missing = Vec::new();
+    for (entry, reason) in refusals {
+        let got = outcome(session, entry).await;
+        if !(got.starts_with("0A000") && got.contains(reason)) {
+            missing.push(format!("{entry}: {got}"));
+        }
+    }
+    missing
 }
 
 /// The rows of an entry, or the fields of its error.
@@ -112,6 +125,15 @@ async fn outcome(session: &Session, entry: &str) -> String {
     })
     .await;
     text
+}
+
+async fn a_validation_blocks_the_writers_of_the_child(sharded: &Sharded) {
+    let (ddl, writer) = (sharded.session().await, sharded.session().await);
+    retry(&ddl, "alter table note add constraint late foreign key (other) references item not valid").await;
+    attempt(&ddl, &["begin", "alter table note validate constraint late"]).await.unwrap();
+    let write = ["begin", "set local lock_timeout = 200", "update note set other = k"];
+    assert_eq!(attempt(&writer, &write).await.unwrap_err().0, "55P03");
+    retry(&ddl, "commit").await;
 }
 
 async fn a_violation_after_the_trial_never_commits(sharded: &Sharded, key: &str) {
