@@ -129,7 +129,11 @@ async fn outcome(session: &Session, entry: &str) -> String {
 
 async fn a_validation_blocks_the_writers_of_the_child(sharded: &Sharded) {
     let (ddl, writer) = (sharded.session().await, sharded.session().await);
-    retry(&ddl, "alter table note add constraint late foreign key (other) references item not valid").await;
+    retry(
+        &ddl,
+        "alter table note add constraint late foreign key (other) references item not valid",
+    )
+    .await;
     attempt(&ddl, &["begin", "alter table note validate constraint late"]).await.unwrap();
     let write = ["begin", "set local lock_timeout = 200", "update note set other = k"];
     assert_eq!(attempt(&writer, &write).await.unwrap_err().0, "55P03");
