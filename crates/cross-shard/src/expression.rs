@@ -111,6 +111,23 @@ pub(crate) fn is_overloaded(schema: &Schema, node: &Value) -> bool {
     !schema.overloaded.is_empty() && (has("FuncCall", "funcname") || has("AExpr", "name"))
 }
 
+/// Whether a condition can raise an error for some values of its columns, which another condition may exclude.
+pub(crate) fn may_fail(node: &Value) -> bool {
+    let has = |kind, is_partial: fn(&Value) -> bool| {
+        tree::find(node, kind)
+            .into_iter()
+            .any(|it| is_partial(it) && !tree::find(it, "ColumnRef").is_empty())
+    };
+    has("TypeCast", |it| built_in(&it["type_name"]["names"]) != "text")
+        || has("FuncCall", |it| {
+            !matches!(built_in(&it["funcname"]), "btrim" | "length" | "lower" | "upper")
+        })
+        || has("AExpr", |it| {
+            let safe = "= <> < <= > >= ~~ ~~* !~~ !~~* -> ->> #> #>> @> <@ && ? @@ BETWEEN";
+            !safe.split(' ').any(|known| known == built_in(&it["name"]))
+        })
+}
+
 /// What follows the expression of a `SortBy`.
 pub(crate) fn direction(sort: &Value) -> Option<String> {
     let direction = match variant(&sort["sortby_dir"])? {

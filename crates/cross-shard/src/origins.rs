@@ -13,8 +13,16 @@ use crate::scope::{Condition, Scope};
 /// Ends the recursion through an invalid WITH RECURSIVE.
 const DEPTH_MAX: usize = 8;
 
-/// For each unique index, some of its columns with the array of their inserted values.
-pub(crate) type Conflicts = Vec<Vec<(String, String)>>;
+/// Some columns of a unique index, each with the array of its inserted values.
+pub(crate) type IndexValues = Vec<(String, String)>;
+
+#[derive(Debug)]
+pub(crate) struct Conflicts {
+    /// The indexes to which ON CONFLICT may apply.
+    pub(crate) arbiters: Vec<IndexValues>,
+    /// The other indexes whose values are known. At the commit, their violation would look like a concurrent insert.
+    pub(crate) others: Vec<IndexValues>,
+}
 
 /// Where the values of a column come from.
 enum Origin<'a> {
@@ -98,11 +106,19 @@ impl<'a> Tracer<'a> {
             };
             Some((name.clone(), format!("array(select c{cast} from ({query}) v (c))")))
         };
-        let indexes =
-            table.unique.iter().filter(|columns| !has_columns || columns.iter().all(is_inferred));
-        let all: Conflicts =
-            indexes.map(|columns| columns.iter().filter_map(equality).collect()).collect();
-        if all.is_empty() { vec![Vec::new()] } else { all }
+        let (mut arbiters, mut others) = (Vec::new(), Vec::new());
+        for columns in &table.unique {
+            let values: IndexValues = columns.iter().filter_map(equality).collect();
+            if !has_columns || columns.iter().all(is_inferred) {
+                arbiters.push(values);
+            } else if values.len() == columns.len() && values.len() > 1 {
+                others.push(values);
+            }
+        }
+        if arbiters.is_empty() {
+            arbiters.push(Vec::new());
+        }
+        Conflicts { arbiters, others }
     }
 
     fn links(self, scope: &Scope<'a>, place: usize, condition: &Condition<'a>) -> Vec<Link<'a>> {

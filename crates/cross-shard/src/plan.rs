@@ -118,14 +118,15 @@ impl<'a> Reader<'a> {
         let printer = Printer { reader: self, table, alias };
         let (mut shards, mut condition, mut first) =
             (ShardSet::ALL, "true".to_owned(), context.first);
+        let mut is_complete = true;
         for conjunct in node["Filter"].as_str().map(conjuncts).unwrap_or_default() {
             let node = parse("where", conjunct, "where_clause");
-            match printer.print(&node) {
+            match printer.print(&node).filter(|_| is_complete || !expression::may_fail(&node)) {
                 Some(sql) => {
                     condition = condition + " and " + &sql;
                     shards = shards.within(printer.shards(&node).unwrap_or(ShardSet::ALL));
                 }
-                None => first = None,
+                None => (first, is_complete) = (None, false),
             }
         }
         let first = first.and_then(|(keys, count)| Some((printer.order(keys)?, count)));

@@ -8,6 +8,7 @@ use synapsedb_pg::quote;
 
 use crate::analysis::Analysis;
 use crate::expression::{self, LOCAL, local, remote};
+use crate::origins::{Conflicts, IndexValues};
 use crate::parameters::Parameters;
 use crate::pushdown::Pushdown;
 use crate::references::{Access, Reference};
@@ -245,16 +246,19 @@ impl<'a> Execution<'a> {
         let key = self
             .key_values(reference)
             .map(|(name, values)| (name.to_owned(), format!("array[{values}]")));
-        let index = |columns: &Vec<(String, String)>| {
+        let index = |columns: &IndexValues| {
             let known =
                 key.iter().chain(columns.iter().filter(|(_, sql)| self.is_typed(reference, sql)));
             let members = known
                 .map(|(name, sql)| format!("{}, synapsedb.canonical({sql})", quote::literal(name)));
             format!("pg_catalog.jsonb_build_object({})", Vec::from_iter(members).join(", "))
         };
+        let Conflicts { arbiters, others } = reference.conflicts.as_ref()?;
+        let others =
+            others.iter().filter(|it| it.iter().all(|(_, sql)| self.is_typed(reference, sql)));
         Some(format!(
             "array[{}]",
-            Vec::from_iter(reference.conflicts.as_ref()?.iter().map(index)).join(", ")
+            Vec::from_iter(arbiters.iter().chain(others).map(index)).join(", ")
         ))
     }
 

@@ -126,8 +126,12 @@ impl<'a> Scope<'a> {
             })
         };
         let conditions = self.items[place].conditions.iter();
+        let conditions = conditions.filter(|it| !tree::find(it.node, "ColumnRef").is_empty());
+        let is_complete =
+            || conditions.clone().all(|it| self.joined_keys(it).is_some() || print(it).is_some());
         conditions
-            .filter(|it| !tree::find(it.node, "ColumnRef").is_empty())
+            .clone()
+            .filter(|it| !expression::may_fail(it.node) || is_complete())
             .filter_map(print)
             .collect()
     }

@@ -190,6 +190,8 @@ set search_path = pg_catalog, pg_temp as $run$
 declare
     tables constant regclass[] := array(select jsonb_array_elements_text(branch -> 'tables')::regclass);
     role constant oid := quote_ident(branch ->> 'role')::regrole;
+    keys constant text[] := array(select jsonb_array_elements_text(branch -> 'keys'));
+    sources text;
 begin
     perform synapsedb.check_row_formats(tables, branch -> 'formats');
     if exists (select from unnest(tables) t where shards & ~(synapsedb.local_shards(t)).stored <> 0) then
@@ -210,9 +212,17 @@ begin
         return query select * from synapsedb.lend_rows(tables[1], shards, branch);
         return;
     end if;
-    return query select * from synapsedb.call_as(role, branch ->> 'path',
-        synapsedb.branch_tables(tables, shards, array(select jsonb_array_elements_text(branch -> 'keys')), false) || (branch ->> 'query'),
-        'value text') as r (value text);
+    sources := synapsedb.branch_tables(tables, shards, keys, false);
+    if keys <> '{}' then
+        begin
+            return query select * from synapsedb.call_as(role, branch ->> 'path', sources || (branch ->> 'query'), 'value text') as r (value text);
+            return;
+        exception when data_exception then
+            -- The cause can be a row that the caller has changed. OFFSET removes these rows first, but prevents index scans.
+            sources := regexp_replace(sources, '[)] $', ' offset 0) ');
+        end;
+    end if;
+    return query select * from synapsedb.call_as(role, branch ->> 'path', sources || (branch ->> 'query'), 'value text') as r (value text);
 end
 $run$;
 

@@ -110,10 +110,17 @@ declare
     condition text := coalesce(branch ->> 'related', 'true');
 begin
     if branch ->> 'condition' <> 'true' then
-        select format('t.ctid = any (%L::tid[])', array_agg(place)) into condition
-        from synapsedb.call_as(quote_ident(branch ->> 'role')::regrole, branch ->> 'path',
-            format('with synapsedb_1 as not materialized (select t.ctid from %s t where %s) table synapsedb_1', target, branch ->> 'condition'),
-            'place tid') as r (place tid);
+        begin
+            select format('t.ctid = any (%L::tid[])', array_agg(place)) into condition
+            from synapsedb.call_as(quote_ident(branch ->> 'role')::regrole, branch ->> 'path',
+                format('with synapsedb_1 as not materialized (select t.ctid from %s t where %s) table synapsedb_1', target, branch ->> 'condition'),
+                'place tid') as r (place tid);
+        exception when data_exception then
+            -- The cause can be a row that the borrower has changed. It receives all rows, and its statement evaluates the condition.
+            if (branch -> 'has_written')::boolean is not true then
+                raise;
+            end if;
+        end;
     end if;
     return query select * from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
         format('select array[%s, %s::text, row(t.*)::text]::text from %s t where %s and %s',
@@ -163,6 +170,18 @@ exception when query_canceled or others then
 end
 $current$;
 
+-- Fails if `branch` selects a copy that the replicas no longer return, because a statement could take it for an existing row.
+create or replace function synapsedb.require_lent_copies(target regclass, shards bigint, branch jsonb, lent text[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $lent$
+begin
+    if exists (select from (select (r::text[])[1] from synapsedb.lend_rows(target, shards, branch) r except select unnest(lent)) l (k)
+        where not (select is_written from synapsedb.borrowed_row where (xid, relation, key) = (pg_current_xact_id(), target, k collate "C")))
+    then
+        raise serialization_failure using message = format('could not serialize access due to a concurrent change of table %s', target);
+    end if;
+end
+$lent$;
+
 -- The caller may not be allowed to read the rows. Their reader is not a UUID, so branch_rows() cannot return them.
 drop function if exists synapsedb.borrow_rows(regclass, bigint, text, jsonb);
 create or replace function synapsedb.borrow_rows(caller name, target regclass, shards bigint, path text, selection jsonb) returns void
@@ -170,6 +189,8 @@ language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso set a
 declare
     ticket constant uuid := nullif(current_setting('synapsedb.ticket', true), '');
     batch record;
+    branch jsonb;
+    lent text[];
 begin
     execute format('lock table only %s in row exclusive mode', target);
     shards := shards & ~synapsedb.complete_shards(target);
@@ -177,8 +198,12 @@ begin
         return;
     end if;
     perform synapsedb.note_shard_write(target, 0, false);
-    perform from synapsedb.call_agent(ticket, 'borrower', shards,
-        synapsedb.branch_context(caller, array[target], path, selection ->> 'condition' <> 'true') || selection);
+    branch := synapsedb.branch_context(caller, array[target], path, selection ->> 'condition' <> 'true') || selection;
+    -- The keys are collected only if an earlier statement has left copies.
+    select '{}' into lent from synapsedb.borrowed_row
+    where selection ? 'condition' and (xid, relation) = (pg_current_xact_id(), target) and shards >> shard & 1 = 1 and not is_written limit 1;
+    perform from synapsedb.call_agent(ticket, 'borrower', shards, branch || jsonb_build_object('has_written',
+        exists (select from synapsedb.borrowed_row where (xid, relation) = (pg_current_xact_id(), target) and is_written)));
     for batch in
         select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows, is_written
         from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes
@@ -192,7 +217,13 @@ begin
         elsif not batch.is_written and selection ? 'condition' then
             perform synapsedb.require_current_copies(target, batch.keys, batch.rows);
         end if;
+        if lent is not null then
+            lent := lent || batch.keys;
+        end if;
     end loop;
+    if lent is not null then
+        perform synapsedb.require_lent_copies(target, shards, branch, lent);
+    end if;
 end
 $borrow$;
 
@@ -368,4 +399,5 @@ set search_path = pg_catalog, pg_temp as $keys$
 $keys$;
 
 revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),
-    synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.return_borrowed() from public;
+    synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.require_lent_copies(regclass, bigint, jsonb, text[]),
+    synapsedb.return_borrowed() from public;

@@ -1,6 +1,6 @@
 -- Tables that grow, one of them within each value of its shard key, and routines that read them.
 create table job (id int primary key, state int default 0, note varchar(9));
-create table usage (tenant text, day date, n int, primary key (tenant, day));
+create table usage (tenant text, day date, n int, code int, primary key (tenant, day), unique (tenant, code));
 create view open_job as select id, note from job where state = 0;
 create view total as select tenant, day, sum(n) from usage group by 1, 2;
 create function count_jobs() returns bigint language plpgsql as 'begin return (select count(*) from job); end';

@@ -38,6 +38,8 @@ async fn statements_fetch_only_planned_rows_at_any_table_size() {
     the_limit_rejects_large_fetches(&session).await;
     workers_take_different_jobs([&session, &other], &ids).await;
     copies_do_not_hide_later_commits(&session, &other, &ids[0]).await;
+    copies_do_not_hide_later_deletes(&session, &other, &ids[0]).await;
+    an_upsert_reports_the_violation_of_another_index(&session, &tenants[0]).await;
     cached_plans_do_not_bypass_the_guard(&session).await;
     policies_do_not_see_the_settings_of_other_clients(&sharded).await;
     keys_are_compared_in_the_encoding_of_the_database(&sharded.cluster);
@@ -106,6 +108,35 @@ async fn copies_do_not_hide_later_commits(borrower: &Session, writer: &Session, 
     assert_eq!(run(borrower, "select count(*), sum(state) from job").await.unwrap(), ["1000|7"]);
     assert_eq!(run(borrower, "delete from job where state = 7").await.unwrap_err().0, "40001");
     retry(borrower, "rollback").await;
+}
+
+async fn copies_do_not_hide_later_deletes(borrower: &Session, writer: &Session, id: &str) {
+    for sql in [
+        format!("insert into job values ({id}) on conflict do nothing"),
+        format!(
+            "merge into job using (select {id} as i) v on id = i when not matched then insert values (i)"
+        ),
+    ] {
+        attempt(borrower, &[BEGIN, &sql, &sql]).await.unwrap();
+        retry(writer, &format!("delete from job where id = {id}")).await;
+        assert_eq!(run(borrower, &sql).await.unwrap_err().0, "40001", "{sql}");
+        retry(borrower, "rollback").await;
+        retry(borrower, &sql).await;
+    }
+}
+
+async fn an_upsert_reports_the_violation_of_another_index(session: &Session, tenant: &str) {
+    retry(
+        session,
+        &format!("update usage set code = 1 where tenant = '{tenant}' and day = '2020-01-03'"),
+    )
+    .await;
+    let sql = format!(
+        "insert into usage values ('{tenant}', '2030-01-01', 1, 1) on conflict (tenant, day) do nothing"
+    );
+    retry(session, BEGIN).await;
+    assert_eq!(run(session, &sql).await.unwrap_err().0, "23505");
+    retry(session, "rollback").await;
 }
 
 async fn cached_plans_do_not_bypass_the_guard(session: &Session) {

@@ -90,3 +90,20 @@ select *, rank() over (order by k) from account group by 1 order by 1
 delete from label where ctid in (select ctid from label order by k limit 4 for update);
     delete from label where ctid in (select ctid from label order by k limit 4 for update) ;; select sum(k) from label
 select count(*) from account a (kind, k) where k = 1
+-- A condition does not fail on rows that another condition excludes, or that the transaction has changed.
+update account set v = k % 2, note = (array['none', '7'])[k % 2 + 1]
+select count(*) from account where ascii(note) < 60 and note::int > 5
+update account set v = 2 where k in (1, 2, 3, 4, 5, 6, 8, 10, 12, 14, 16) and ascii(note) < 60 and note::int > 5
+select count(*) from account where greatest(v, 0) > 0 and 10 / v > 1
+begin ;; update account set v = 1 where v = 0 ;; select count(*) from account where 10 / v > 1 ;; rollback
+begin ;; delete from account where v = 0 ;; update account set v = 3 where 10 / v > 1 ;; select sum(v) from account ;; rollback
+begin ;; update account set v = 0 where v = 1 ;; select count(*) from account where 10 / v > 1 ;; rollback
+update account set note = null
+-- Limits apply only to their own query.
+select count(*) from (select k from account order by k limit 5) s where k > 2
+select exists (select from account where k > 5 offset 30), (select k from account order by k desc limit 1)
+select k % 9 from account order by 1 fetch first 2 rows with ties
+declare held cursor with hold for select k from account order by k ;; fetch 5 from held ;; close held
+-- No transaction block stays open.
+select k from account order by k limit 4 for share ;; savepoint s
+update account set v = 1; select 1 ;; savepoint s
