@@ -140,9 +140,12 @@ async fn import_scenario(
     let started = cluster.command(&["import", "--from", &owner.url()]);
     assert!(started.contains("no password that the import can read"), "{started}");
     blocker.await.unwrap().unwrap();
-    let is_dml =
-        |one: &&Expectation| one.kind.as_ref().is_some_and(|kind| kind.starts_with("dml."));
-    replay(scenario.iter().rev().filter(is_dml).take(150).collect()).await;
+    // The inserts refill the tables that the other statements have emptied.
+    for prefix in ["dml.", "dml.insert"] {
+        let matches =
+            |one: &&Expectation| one.kind.as_ref().is_some_and(|kind| kind.starts_with(prefix));
+        replay(scenario.iter().rev().filter(matches).take(150).collect()).await;
+    }
     let target = cluster.node(1).agent_server();
     target.sql("alter role postgres login").await;
     let refused = failure(cluster, &CUTOVER);
@@ -150,8 +153,14 @@ async fn import_scenario(
     target.sql("alter role postgres nologin").await;
     // The cutover compares the rows.
     let cutover = cluster.command(&CUTOVER);
-    println!("PostgreSQL {}: {started}{cutover}", major_version(bin_dir).unwrap());
-    assert!(!cutover.contains("Verified 0 rows"));
+    let tables = format!(
+        "select format('%I.%I', schemaname, tablename) from pg_tables where schemaname = '{schema}'"
+    );
+    for table in admin.rows(&tables).await.unwrap() {
+        let count = format!("select count(*) from {table}");
+        assert_eq!(target.rows(&count).await, admin.rows(&count).await.unwrap(), "{table}");
+    }
+    assert!(!cutover.contains("Verified 0 rows"), "{started}{cutover}");
     let log = postgres.log();
     assert_eq!(
         log.lines().find(|line| line.contains(" due to ") && line.ends_with("timeout")),
