@@ -95,25 +95,32 @@ async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
     let first = std::env::var("SYNAPSEDB_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut grammar = Grammar::built_in(Storage::Replicated).unwrap();
     let reference = Reference::start(&sources[1]).await.unwrap();
-    for (seed, bin_dir) in (first..).zip(&sources) {
+    let mut seeds = first..first + 20;
+    for bin_dir in &sources {
         if major_version(bin_dir).unwrap() == 12 {
             // It has no multiranges, and its build may lack ICU and XML.
             for name in ["nummultirange", "caseless", "xml"] {
                 grammar.omit(name).unwrap();
             }
         }
-        let scenario = generate(&grammar, &reference, seed).await.unwrap();
-        import_scenario(&cluster, bin_dir, &format!("seed_{seed}"), &scenario).await;
+        loop {
+            let seed = seeds.next().expect("no scenario leaves tables to import");
+            let scenario = generate(&grammar, &reference, seed).await.unwrap();
+            if import_scenario(&cluster, bin_dir, &format!("seed_{seed}"), &scenario).await {
+                break;
+            }
+        }
     }
     crate::sharding::faults::command(&cluster, &["verify"]).await;
 }
 
+/// Returns false, without an import, if the scenario leaves fewer than two tables.
 async fn import_scenario(
     cluster: &Cluster,
     bin_dir: &Path,
     schema: &str,
     scenario: &[Expectation],
-) {
+) -> bool {
     let postgres = Postgres::start("source", bin_dir, SETTINGS, PASSWORD).await.unwrap();
     let admin = postgres.server().session().await;
     admin.rows(&include_str!("generated_source.sql").replace(":schema", schema)).await.unwrap();
@@ -133,6 +140,13 @@ async fn import_scenario(
         .rows(&include_str!("meet_requirements.sql").replace(":schema", schema))
         .await
         .unwrap();
+    let tables = format!(
+        "select format('%I.%I', schemaname, tablename) from pg_tables where schemaname = '{schema}'"
+    );
+    let tables = admin.rows(&tables).await.unwrap();
+    if tables.len() < 2 {
+        return false;
+    }
     let blocker = postgres.server().session().await;
     let blocker = tokio::spawn(async move { blocker.rows(include_str!("delay_slot.sql")).await });
     // The sessions of the test are already open, and keep their settings.
@@ -153,10 +167,7 @@ async fn import_scenario(
     target.sql("alter role postgres nologin").await;
     // The cutover compares the rows.
     let cutover = cluster.command(&CUTOVER);
-    let tables = format!(
-        "select format('%I.%I', schemaname, tablename) from pg_tables where schemaname = '{schema}'"
-    );
-    for table in admin.rows(&tables).await.unwrap() {
+    for table in tables {
         let count = format!("select count(*) from {table}");
         assert_eq!(target.rows(&count).await, admin.rows(&count).await.unwrap(), "{table}");
     }
@@ -167,4 +178,5 @@ async fn import_scenario(
         None
     );
     assert_eq!(admin.rows(REMAINS).await.unwrap(), [""; 0]);
+    true
 }
