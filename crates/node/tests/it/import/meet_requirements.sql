@@ -12,6 +12,12 @@ begin
     for object in select format('%s disable trigger %I', tgrelid::regclass, tgname) from pg_trigger where tgenabled in ('A', 'R') loop
         execute 'alter table ' || object;
     end loop;
+    -- Some generated functions are falsely declared immutable, so no restore could rebuild a unique index on them.
+    for object in select distinct indexrelid::regclass from pg_index join pg_depend on objid = indexrelid
+        join pg_proc p on (p.tableoid, p.oid) = (refclassid, refobjid) where indisunique and proowner = ':schema'::regrole
+    loop
+        execute 'drop index if exists ' || object;
+    end loop;
     foreach object in array array(select oid::regclass::text from pg_class where relowner = ':schema'::regrole and relkind = 'r') loop
         continue when to_regclass(object) is null;
         if exists (select from pg_index where indrelid = object::regclass and indisprimary and indimmediate and not exists (
