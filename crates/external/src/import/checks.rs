@@ -43,6 +43,7 @@ pub(super) async fn run(context: &Context, options: &ImportOptions) -> Result<St
         (server_settings(&context.remote).await?, server_settings(&context.local).await?);
     settings.retain(|setting| !own.contains(setting));
     findings.warn("These server settings are not copied; set them with ALTER DATABASE", settings);
+    environment(&remote, &local, &mut findings).await?;
     match Connection::connect(context.remote_login().await?, true).await {
         Ok(connection) => connection.close().await,
         Err(error) => findings
@@ -59,6 +60,7 @@ pub(super) async fn run(context: &Context, options: &ImportOptions) -> Result<St
         );
     }
     trial::expressions(&remote, &names, &mut findings).await?;
+    trial::rows(&remote, &names, &mut findings).await?;
     if !findings.has_errors()
         && let Err(error) = trial::definitions(context, options, &mut findings).await
     {
@@ -81,6 +83,26 @@ async fn locale(remote: &Client, local: &Client, findings: &mut Findings) -> Res
         );
     }
     Ok(())
+}
+
+/// Compares the owners of the databases, and the servers' libraries and custom parameters.
+async fn environment(remote: &Client, local: &Client, findings: &mut Findings) -> Result<()> {
+    let owner = "select rolname::text from pg_database join pg_roles r on r.oid = datdba
+        where datname = current_database() and not rolsuper";
+    findings.warn(
+        "The target keeps its owner; after the import, use ALTER DATABASE ... OWNER TO",
+        only_on_source(remote, local, owner).await?,
+    );
+    if texts(remote, "show is_superuser").await? == ["on"] {
+        let missing = only_on_source(remote, local, include_str!("server_additions.sql")).await?;
+        findings.warn("The configuration of the cluster's servers lacks", missing);
+    }
+    Ok(())
+}
+
+async fn only_on_source(remote: &Client, local: &Client, sql: &str) -> Result<Vec<String>> {
+    let (source, target) = (texts(remote, sql).await?, texts(local, sql).await?);
+    Ok(source.into_iter().filter(|name| !target.contains(name)).collect())
 }
 
 /// Logs in without the agent's settings, which would hide those of the server.

@@ -51,6 +51,9 @@ finding (is_error, message, name) as (
     union all select false, 'The rows of the configuration tables of extensions are not copied', unnest(extconfig)::regclass::text from pg_extension
     union all select false, 'These triggers would fire again in the cluster while changes stream; disable them there until the cutover',
         format('%I on %s', tgname, name) from t join pg_trigger on tgrelid = t.oid where tgenabled in ('A', 'R') and tgname !~ '^synapsedb_import_'
+    union all select false, 'The import''s DDL fires these event triggers on both sides; disable those that write to tables', evtname
+        from pg_event_trigger where evtenabled in ('O', 'A') and evtevent <> 'table_rewrite'
+            and (evttags is null or evttags::text ~ 'PUBLICATION|SUBSCRIPTION|SCHEMA|SEQUENCE|FUNCTION|TRIGGER|ALTER TABLE|REFRESH')
     union all select false, 'These objects are not copied', object from (
         select 'publication ' || pubname from pg_publication where pubname !~ '^synapsedb_import_'
         union select 'replication slot ' || slot_name from pg_replication_slots

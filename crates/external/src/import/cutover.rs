@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::logins::Logins;
 use super::verify::Sessions;
-use super::{fence, large_objects, schema, sequences, subscription};
+use super::{fence, large_objects, roles, schema, sequences, subscription};
 use crate::agent::Context;
 
 pub(crate) const KIND: &str = "cutover";
@@ -67,7 +67,8 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
     // An interrupted attempt may have closed it.
     fence::open(context, remote).await?;
     fence::refuse_subscriptions(remote).await?;
-    let warning = Logins::read(remote, local).await?.check_cutover()?;
+    let warning = Logins::read(remote, local).await?.check_cutover()?
+        + &roles::describe_changes(context).await?;
     step.report(0, 0, "comparing the schemas");
     let check_schema =
         async || if ignores_schema { Ok(()) } else { schema::check_unchanged(context).await };

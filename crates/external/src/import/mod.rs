@@ -4,7 +4,7 @@
 //! unlimited size, and would need the indexes first.
 //!
 //! **Layers:** `fence` · `findings` · `large_objects` · `publication` · `script` · `sequences` ←
-//! `logins` · `roles` · `schema` · `subscription` ← `trial` · `verify` ← `checks` · `copy` · `cutover`
+//! `logins` · `schema` · `subscription` ← `roles` ← `trial` · `verify` ← `checks` · `copy` · `cutover`
 
 mod checks;
 mod copy;

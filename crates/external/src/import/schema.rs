@@ -107,7 +107,8 @@ fn reuse_schemas(mut dump: Vec<ScriptStatement>) -> Vec<ScriptStatement> {
     dump
 }
 
-async fn properties(context: &Context) -> Result<String> {
+/// The settings and grants of the database.
+pub(super) async fn properties(context: &Context) -> Result<String> {
     let remote = context.remote().await?;
     Ok(remote.query_one(include_str!("database.sql"), &[&context.local.database]).await?.get(0))
 }

@@ -49,9 +49,26 @@ pub(super) async fn stored_text(
 }
 
 pub(super) async fn parse(text: String) -> Result<Vec<ScriptStatement>> {
-    tokio::task::spawn_blocking(move || script::read(&text))
+    let statements = tokio::task::spawn_blocking(move || script::read(&text))
         .await?
-        .context("could not parse the dump of the source")
+        .context("could not parse the dump of the source")?;
+    Ok(statements.into_iter().filter_map(without_internal_options).collect())
+}
+
+/// Some minor releases store internal column options, such as `pg_attver`. An earlier build of `pg_dump` does not know
+/// them, and prints a statement that its server rejects.
+fn without_internal_options(mut statement: ScriptStatement) -> Option<ScriptStatement> {
+    if matches!(statement.tag, "ALTER TABLE" | "ALTER FOREIGN TABLE")
+        && let Some((column, rest)) = statement.text.rsplit_once(" SET (")
+        && let Some(options) = rest.strip_suffix(')').filter(|it| !it.contains(['\'', '"']))
+    {
+        let kept: Vec<_> = options.split(", ").filter(|it| !it.starts_with("pg_")).collect();
+        if kept.is_empty() {
+            return None;
+        }
+        statement.text = format!("{column} SET ({})", kept.join(", "));
+    }
+    Some(statement)
 }
 
 /// Runs the statements that earlier attempts have not committed.

@@ -1,10 +1,12 @@
 //! Asks the servers whether the import would succeed, in transactions that are rolled back.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use synapsedb_pg::client::Client;
 use synapsedb_pg::sql::script::ScriptStatement;
+use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 
 use super::findings::Findings;
@@ -15,6 +17,8 @@ use crate::request::ImportOptions;
 /// The number of statements between two checks of the transaction's limits.
 const BATCH_STATEMENTS: usize = 40;
 const ATTEMPTS: u32 = 5;
+/// No further scan of a table starts after this time.
+const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Creates the roles and the schema in the cluster.
 pub(super) async fn definitions(
@@ -56,6 +60,37 @@ pub(super) async fn expressions(
         "These relations use a function that needs ALTER FUNCTION ... SET search_path, or another setting",
         failures.iter().map(|(name, cause)| format!("{name} ({cause})")).collect(),
     );
+    Ok(())
+}
+
+/// Finds the rows for which an expression has another result now than when they were written.
+pub(super) async fn rows(
+    remote: &Client,
+    tables: &[&String],
+    findings: &mut Findings,
+) -> Result<()> {
+    let started = Instant::now();
+    let (mut violated, mut changed, mut unchecked) = (Vec::new(), Vec::new(), Vec::new());
+    for object in remote.query(include_str!("rows.sql"), &[&tables]).await? {
+        let (name, is_error): (String, bool) = (object.get(0), object.get(2));
+        if started.elapsed() > SCAN_TIME_MAX {
+            unchecked.push(name);
+            continue;
+        }
+        match remote.simple_query(object.get(1)).await {
+            Ok(found) if !found.iter().any(|it| matches!(it, SimpleQueryMessage::Row(_))) => {}
+            Ok(_) if is_error => violated.push(name),
+            Ok(_) => changed.push(name),
+            Err(_) => unchecked.push(name),
+        }
+        remote.batch_execute("rollback").await?;
+    }
+    findings.error(
+        "Existing rows violate these constraints when they are evaluated again, in time zone UTC; change or drop them",
+        violated,
+    );
+    findings.warn("The import evaluates these expressions again, with other results", changed);
+    findings.warn("Not all rows could be checked against", unchecked);
     Ok(())
 }
 

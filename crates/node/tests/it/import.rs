@@ -61,7 +61,9 @@ async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_cha
     failover::make_primary(&cluster, 2).await;
     differences_prevent_the_cutover(&cluster, source).await;
     assert!(!writer.is_finished());
-    cluster.command(&CUTOVER);
+    source.sql("grant pg_monitor to readers; alter database postgres set app.key = 'x'").await;
+    let cutover = cluster.command(&CUTOVER);
+    assert!(cutover.contains("SET \"app.key\", GRANT pg_monitor TO readers.\n"), "{cutover}");
 
     let last: i64 = writer.await.unwrap().parse().unwrap();
     for write in [

@@ -47,6 +47,17 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
         .all_show("select count(to_regrole('legacy')) + count(to_regtype('mood'))", &["0"])
         .await;
     source.sql("drop table hashed").await;
+    postgres.server().sql("create database visits owner reader").await;
+    let visits = postgres.server().in_database("visits");
+    visits.sql(include_str!("mutable.sql")).await;
+    let expected = [
+        "drop them: check same_day of public.visit, index public.daily of public.visit.",
+        "other results: column computed of public.visit.",
+        "write to tables: audit.",
+        "OWNER TO: reader.",
+        "lacks: parameter app.key.",
+    ];
+    check(&visits, &expected);
 
     let advice = report.lines().find_map(|line| line.split_once("CREATE DATABASE name")).unwrap().1;
     cluster
@@ -79,12 +90,7 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
 async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
     let Some(cluster) = cluster_on_18(2, failover::tolerate_silence).await else { return };
     failover::make_primary(&cluster, 1).await;
-    // As for a major upgrade, the builds must be equally recent: another one may store options that 18 rejects.
-    let upgrade = std::env::var_os("SYNAPSEDB_TEST_UPGRADE");
-    let Some(older) = upgrade.and_then(|both| std::env::split_paths(&both).next()) else {
-        return skip("SYNAPSEDB_TEST_UPGRADE names no binaries");
-    };
-    let mut sources = vec![postgresql_18().unwrap(), older];
+    let mut sources = vec![postgresql_18().unwrap(), programs(None).unwrap()];
     match std::env::var_os("SYNAPSEDB_TEST_POSTGRES_12")
         .map(PathBuf::from)
         .or(programs(Some(12)).ok())
@@ -140,6 +146,12 @@ async fn import_scenario(
         .rows(&include_str!("meet_requirements.sql").replace(":schema", schema))
         .await
         .unwrap();
+    // Some builds store an internal option with each column, next to the user's options.
+    let altered = format!(
+        "create table {schema}_library.altered (id int primary key, v int);
+        alter table {schema}_library.altered alter id type bigint, alter v type text, alter v set (n_distinct = 5)"
+    );
+    application.rows(&altered).await.unwrap();
     let tables = format!(
         "select format('%I.%I', schemaname, tablename) from pg_tables where schemaname = '{schema}'"
     );
@@ -171,6 +183,11 @@ async fn import_scenario(
         let count = format!("select count(*) from {table}");
         assert_eq!(target.rows(&count).await, admin.rows(&count).await.unwrap(), "{table}");
     }
+    let options = format!(
+        "select attname from pg_attribute
+        where attrelid = '{schema}_library.altered'::regclass and 'n_distinct=5' = any (attoptions)"
+    );
+    assert_eq!(target.rows(&options).await, ["v"]);
     assert!(!cutover.contains("Verified 0 rows"), "{started}{cutover}");
     let log = postgres.log();
     assert_eq!(
