@@ -25,6 +25,7 @@ async fn files_are_planned_applied_once_and_resumed_after_errors() {
     let project = Project::start().await;
     directory_runs_in_order_and_once(&project).await;
     repeatable_files_run_after_each_change(&project).await;
+    undo_scripts_of_other_tools_do_not_run(&project).await;
     invalid_files_change_nothing(&project).await;
     failed_step_reports_how_to_continue(&project).await;
     maintenance_commands_reach_all_nodes(&project).await;
@@ -131,6 +132,32 @@ async fn directory_runs_in_order_and_once(project: &Project) {
     project.write("all/V2__utf16.sql", "alter table item add cost int");
     project.fails(&["apply", &directory], &["V2__utf16.sql has changed"]);
     project.fails(&["apply", &project.path("all/V2__utf16.down.sql")], &["undoes a migration"]);
+}
+
+async fn undo_scripts_of_other_tools_do_not_run(project: &Project) {
+    project.write("tools/1_steps.sql", "create table steps as select '' as names");
+    let files = [
+        ("2-x-up.sql", "UP"),
+        ("2-x-down.sql", "DOWN"),
+        ("3_scale_down.sql", "-- Down migration\nUP"),
+        ("4.undo.x.sql", "DOWN"),
+        ("4.x.rollback.sql", "DOWN"),
+        ("5.sql", "-- Up Migration\nUP\n-- Down Migration\nDOWN"),
+        ("6.sql", "UP\n---- create above / drop below ----\nDOWN"),
+        ("7.sql", "-- migrate:up\nUP\n-- migrate:down\nDOWN\n-- migrate:up\nUP"),
+        ("R__view.sql", "UP"),
+        ("R__view2.sql", "UP"),
+    ];
+    for (letter, (name, sql)) in ('a'..='z').zip(files) {
+        let up = format!("update steps set names = names || '{letter}';");
+        project.write(
+            &format!("tools/{name}"),
+            sql.replace("UP", &up).replace("DOWN", "drop table steps;"),
+        );
+    }
+    project.succeeds(&["apply", &project.path("tools")]);
+    project.cluster.all_show("select names from steps", &["acfghhij"]).await;
+    project.fails(&["apply", &project.path("tools/2-x-down.sql")], &["undoes a migration"]);
 }
 
 async fn repeatable_files_run_after_each_change(project: &Project) {

@@ -9,8 +9,15 @@ use synapsedb_pg::sql::script::{self, Kind, ScriptStatement};
 
 use super::submission::File;
 
-/// The comments with which goose, dbmate and sql-migrate begin the part of a file that undoes the migration.
-const DOWN_MARKERS: [&str; 3] = ["+goose down", "migrate:down", "+migrate down"];
+/// The comments with which goose, dbmate and sql-migrate begin a migration and the part that undoes it. Options can
+/// follow.
+const MARKERS: [(&str, &str); 3] = [
+    ("+goose up", "+goose down"),
+    ("migrate:up", "migrate:down"),
+    ("+migrate up", "+migrate down"),
+];
+/// The complete comments with which tern, Play and MyBatis begin the part that undoes a migration.
+const DOWN_COMMENTS: [&str; 3] = ["-- create above / drop below ----", "!downs", "//@undo"];
 const NAME_BYTES_MAX: usize = 255;
 
 /// A parsed migration file.
@@ -72,7 +79,7 @@ impl Script {
     pub(super) fn parse(File { name, sql }: &File) -> Result<Self> {
         let sql = sql.trim_start_matches('\u{feff}');
         let mut statements =
-            script::read(up_section(sql)).map_err(|error| anyhow!("{name}, {error}"))?;
+            script::read(&up_sections(sql)).map_err(|error| anyhow!("{name}, {error}"))?;
         // The file has been decoded, and is sent in UTF-8.
         statements
             .retain(|one| !matches!(&one.kind, Kind::Setting(name) if name == "client_encoding"));
@@ -183,12 +190,21 @@ fn normalized(text: &str) -> String {
     text.replace("\r\n", "\n").trim_end().to_owned()
 }
 
-fn up_section(sql: &str) -> &str {
-    let is_marker = |line: &str| {
-        let comment = line.strip_prefix("--").unwrap_or_default().trim().to_ascii_lowercase();
-        DOWN_MARKERS.iter().any(|marker| comment.starts_with(marker))
-    };
-    &sql[..sql.split_inclusive('\n').take_while(|line| !is_marker(line)).map(str::len).sum()]
+/// Empties the lines that undo the migration.
+fn up_sections(sql: &str) -> String {
+    let (mut text, mut is_down, mut has_heading) = (String::new(), false, false);
+    for line in sql.split_inclusive('\n') {
+        let comment = line.strip_prefix("--").unwrap_or_default().to_ascii_lowercase();
+        let comment = comment.trim();
+        // The headings of node-pg-migrate count only as a pair, because either could be an ordinary comment.
+        has_heading |= comment == "up migration";
+        is_down |= MARKERS.iter().any(|(_, down)| comment.starts_with(down))
+            || DOWN_COMMENTS.contains(&comment)
+            || has_heading && comment == "down migration";
+        is_down &= !MARKERS.iter().any(|(up, _)| comment.starts_with(up));
+        text.push_str(if is_down { "\n" } else { line });
+    }
+    text
 }
 
 /// Finds the file's own transaction blocks, and refuses the statements that a migration cannot contain.

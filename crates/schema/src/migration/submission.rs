@@ -31,12 +31,19 @@ pub struct File {
 }
 
 impl File {
-    /// Whether a file of this name undoes a migration: `*.down.sql`, `down.sql` or Flyway's `U1__name.sql`.
+    /// Whether a file of this name undoes a migration: `*.down.sql`, `down.sql`, Flyway's `U1__name.sql`, yoyo's
+    /// `*.rollback.sql` or Postgrator's `1.undo.name.sql`.
     pub fn is_undo(name: &str) -> bool {
         let name = name.rsplit('/').next().unwrap_or(name);
         let lower = name.to_ascii_lowercase();
         let is_flyway = matches!(name.as_bytes(), [b'U', b'0'..=b'9', ..]) && name.contains("__");
-        is_flyway || lower.ends_with(".down.sql") || lower == "down.sql"
+        let is_postgrator =
+            lower.trim_start_matches(|it: char| it.is_ascii_digit()).starts_with(".undo.");
+        is_flyway
+            || is_postgrator
+            || lower.ends_with(".rollback.sql")
+            || lower.ends_with(".down.sql")
+            || lower == "down.sql"
     }
 }
 

@@ -31,6 +31,12 @@ pub(super) fn read(path: &Path) -> Result<Vec<File>> {
             path.display()
         );
     } else {
+        ensure!(
+            !has_up_file(&path),
+            "cannot apply {}: it undoes a migration, which the history would still list as applied; put its \
+             statements into a new migration",
+            file_name(&path)
+        );
         paths.push(path);
     }
     let read_one = |path: &PathBuf| {
@@ -53,7 +59,7 @@ fn search(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<()
             continue;
         } else if path.is_dir() {
             search(&path, depth + 1, found)?;
-        } else if is_migration(&name) {
+        } else if is_migration(&name) && !has_up_file(&path) {
             found.push(path);
         }
     }
@@ -62,6 +68,14 @@ fn search(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<()
 
 fn is_migration(name: &str) -> bool {
     name.to_ascii_lowercase().ends_with(".sql") && !File::is_undo(name)
+}
+
+/// Whether this is the undo file of a pair such as `1-a-up.sql` and `1-a-down.sql`, unlike `V2__scale_down.sql`.
+fn has_up_file(path: &Path) -> bool {
+    let name = file_name(path);
+    name.strip_suffix("down.sql")
+        .filter(|stem| stem.ends_with(['-', '_']) && !stem.starts_with("R__"))
+        .is_some_and(|stem| path.with_file_name(format!("{stem}up.sql")).exists())
 }
 
 fn file_name(path: &Path) -> String {
@@ -83,8 +97,10 @@ fn starts_with_digit(text: &str) -> bool {
 
 /// Names that begin with a version come first, ordered by that version.
 fn sort_key(name: &str) -> (Vec<Segment>, String) {
+    // As in Flyway, `R__view.sql` precedes `R__view2.sql`.
+    let stem = name.strip_suffix(".sql").filter(|_| name.starts_with("R__")).unwrap_or(name);
     let mut rest =
-        name.strip_prefix(['V', 'v']).filter(|rest| starts_with_digit(rest)).unwrap_or(name);
+        stem.strip_prefix(['V', 'v']).filter(|rest| starts_with_digit(rest)).unwrap_or(stem);
     let (mut segments, mut is_version) = (Vec::new(), starts_with_digit(rest));
     while !rest.is_empty() {
         let is_number = starts_with_digit(rest);
