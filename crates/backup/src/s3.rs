@@ -85,7 +85,12 @@ fn from_environment(config: &Config) -> AmazonS3Builder {
         })
         .filter(|(setting, value)| !value.is_empty() && !is_replaced(setting))
         .fold(AmazonS3Builder::new(), |builder, (setting, value)| {
-            builder.with_config(setting, value)
+            let is_endpoint = matches!(setting, Setting::Endpoint | Setting::S3Endpoint);
+            let needs_http = is_endpoint
+                && value.starts_with("http://")
+                && std::env::var_os("AWS_ALLOW_HTTP").is_none();
+            let builder = builder.with_config(setting, value);
+            if needs_http { builder.with_allow_http(true) } else { builder }
         })
 }
 

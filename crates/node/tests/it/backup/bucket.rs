@@ -108,8 +108,11 @@ async fn list_with_each_credential(cluster: &Cluster, store: &S3) {
             .env("AWS_ACCESS_KEY_ID", "")
             .env("AWS_WEB_IDENTITY_TOKEN_FILE", "token");
         command.args(["backup", "ls", "--from", "s3://backups/of/ours", "--region", "eu-west-1"]);
-        let output =
-            command.args(["--endpoint", &store.endpoint()]).args(options).output().unwrap();
+        match options.contains(&"--instance-role") {
+            true => command.env("AWS_ENDPOINT_URL_S3", store.endpoint()),
+            false => command.args(["--endpoint", &store.endpoint()]),
+        };
+        let output = command.args(options).output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     let error = list(&[]);
