@@ -24,9 +24,10 @@ update_nodes() {
 [ -d "$data" ] || install -d -o postgres -g postgres -m 0711 "$data"
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    # The unit does not start until a cluster exists. An upgrade keeps the administrator's choice.
-    [ -n "$previous_version" ] || systemctl enable synapsedb.service >/dev/null 2>&1 || true
 fi
+# The unit does not start until a cluster exists. An upgrade keeps the administrator's choice, so the first
+# installation must enable the unit even if systemd is not running, as while an image is built.
+[ -n "$previous_version" ] || systemctl enable synapsedb.service >/dev/null 2>&1 || true
 if [ -n "$previous_version" ] && [ ! -e /etc/synapsedb/no-restart ]; then
     update_nodes
 fi
