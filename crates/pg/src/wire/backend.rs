@@ -156,11 +156,6 @@ pub fn command_rows(body: &[u8]) -> Option<u64> {
     })
 }
 
-/// The transaction state in the body of a ReadyForQuery: `I`dle, in a `T`ransaction, in a failed one (`E`).
-pub fn transaction_status(body: &[u8]) -> Option<u8> {
-    body.first().copied().filter(|_| body.len() == 1)
-}
-
 /// Name and value in the body of a ParameterStatus.
 pub fn parameter_status(body: &[u8]) -> Result<(&str, &str)> {
     let malformed = || Error::protocol("the server sent a malformed ParameterStatus");
@@ -271,7 +266,6 @@ mod tests {
         fn nothing_panics(body: Vec<u8>) {
             ServerError::parse(&body);
             command_rows(&body);
-            transaction_status(&body);
             let _ = parameter_status(&body);
             let _ = Row::parse(&Bytes::from(body));
         }

@@ -89,16 +89,6 @@ impl<'a> Bind<'a> {
         }
     }
 
-    /// Appends the next parameter as what `write` appends to the buffer.
-    pub fn param_with(&mut self, write: impl FnOnce(&mut BytesMut)) {
-        self.count += 1;
-        let at = self.buffer.len();
-        self.buffer.put_u32(0);
-        write(self.buffer);
-        let length = (self.buffer.len() - at - 4) as u32;
-        self.buffer[at..at + 4].copy_from_slice(&length.to_be_bytes());
-    }
-
     /// Ends the message.
     ///
     /// Errors ([`ErrorKind::Encode`]) on more than 65535 parameters or 2 GiB.
@@ -143,21 +133,6 @@ pub fn terminate(buffer: &mut BytesMut) {
 /// Runs one or more statements by the simple protocol.
 pub fn query(buffer: &mut BytesMut, sql: &str) -> Result<()> {
     message(buffer, b'Q', |buffer| put_string(buffer, sql))
-}
-
-/// Asks for the parameters and columns of a prepared statement.
-pub fn describe_statement(buffer: &mut BytesMut, name: &str) -> Result<()> {
-    named(buffer, b'D', b'S', name)
-}
-
-/// Asks for the columns of the unnamed portal.
-pub fn describe_portal(buffer: &mut BytesMut) {
-    buffer.put_slice(b"D\0\0\0\x06P\0");
-}
-
-/// Forgets a prepared statement; one that does not exist is no error.
-pub fn close_statement(buffer: &mut BytesMut, name: &str) -> Result<()> {
-    named(buffer, b'C', b'S', name)
 }
 
 /// One piece of a COPY stream.
@@ -205,13 +180,6 @@ pub fn cancel_request(buffer: &mut BytesMut, pid: u32, key: &[u8]) {
     buffer.put_slice(key);
 }
 
-fn named(buffer: &mut BytesMut, tag: u8, kind: u8, name: &str) -> Result<()> {
-    message(buffer, tag, |buffer| {
-        buffer.put_u8(kind);
-        put_string(buffer, name)
-    })
-}
-
 fn parameter_count(count: usize) -> Result<u16> {
     u16::try_from(count).map_err(|_| {
         let text = format!("too many parameters in a statement: {count} (the limit is 65535)");
@@ -248,12 +216,6 @@ mod tests {
             assert!(reference::bind("", &name, [], &params, write, [], &mut theirs).is_ok());
             execute(&mut ours);
             reference::execute("", 0, &mut theirs).unwrap();
-            describe_statement(&mut ours, &name).unwrap();
-            reference::describe(b'S', &name, &mut theirs).unwrap();
-            describe_portal(&mut ours);
-            reference::describe(b'P', "", &mut theirs).unwrap();
-            close_statement(&mut ours, &name).unwrap();
-            reference::close(b'S', &name, &mut theirs).unwrap();
             query(&mut ours, &sql).unwrap();
             reference::query(&sql, &mut theirs).unwrap();
             sync(&mut ours);
@@ -281,15 +243,5 @@ mod tests {
         assert!(parse(&mut buffer, "", "", &[0; 65536]).is_err());
         assert_eq!(&buffer[..], b"before");
         bind(&mut buffer, "s", std::iter::repeat_n(None, 65535)).unwrap();
-    }
-
-    #[test]
-    fn values_can_be_written_in_place() {
-        let (mut ours, mut theirs) = (BytesMut::new(), BytesMut::new());
-        let mut message = Bind::begin(&mut ours, "s").unwrap();
-        message.param_with(|buffer| buffer.put_slice(b"{1,2}"));
-        message.finish().unwrap();
-        bind(&mut theirs, "s", std::iter::once(Some(&b"{1,2}"[..]))).unwrap();
-        assert_eq!(ours, theirs);
     }
 }
