@@ -1,8 +1,12 @@
 //! The default durability class of the write and split endpoints, and commits whose wait for the quorum is cancelled.
 
+use std::convert::Infallible;
+
+use synapsedb_dev::client::Server;
 use synapsedb_dev::{Node, eventually};
 
-use crate::router_transparency::wire::Wire;
+use crate::router_transparency::script::{bind, execute, parse, q, raw, sync, x};
+use crate::router_transparency::wire::{Wire, needs_sync_before_query};
 use crate::{NOTICED, binary};
 
 const CLASS: &str = "select synapsedb.session_durability()";
@@ -46,6 +50,22 @@ async fn cancel_the_wait(node: &Node) {
         if cancelled.is_empty() { Err("none waits".to_owned()) } else { Ok(()) }
     })
     .await;
+}
+
+/// Signals each transaction only once, because a second signal could interrupt the next statement.
+async fn cancel_every_wait(node: &Node) -> Infallible {
+    let mut last = String::new();
+    loop {
+        eventually("another commit waits", NOTICED, async || {
+            let cancel = format!(
+                "select case when pg_cancel_backend(pid) then backend_xid end from pg_stat_activity
+                where wait_event = 'SyncRep' and usename = 'synapsedb' and backend_xid::text <> '{last}'"
+            );
+            last = node.agent_server().rows(&cancel).await.pop().ok_or("none waits")?;
+            Ok(())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,7 +113,7 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
         let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
         let response = tokio::select! {
             response = wire.query(sql) => response,
-            never = async { loop { cancel_the_wait(node).await } } => never,
+            never = cancel_every_wait(node) => match never {},
         };
         assert!(response[response.len() - 2].contains("C=08007"), "{sql}: {response:?}");
         assert_eq!(wire.query("show client_min_messages").await[1], format!("D {level}"));
@@ -105,6 +125,51 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
         .unwrap();
     let (result, ()) = tokio::join!(session.execute(insert, &[]), cancel_the_wait(node));
     assert_eq!(result.unwrap_err().code().map(|code| code.code()), Some("08007"));
+    let procedure =
+        "set synchronous_commit = local; create procedure quiet() language plpgsql as $$ begin
+        set local client_min_messages = error; set local synchronous_commit = on;
+        insert into t values (1); commit; end $$";
+    cluster.write_endpoint().sql(procedure).await;
+    for endpoint in [cluster.write_endpoint(), cluster.read_endpoint()] {
+        cancel_without_warnings(node, &endpoint).await;
+    }
+}
+
+/// Each request gets exactly one error, whatever suppresses the warning and selects the class.
+async fn cancel_without_warnings(node: &Node, endpoint: &Server) {
+    const QUIET: &str = "set client_min_messages = error";
+    const BOTH: &str = "set client_min_messages = error; set synchronous_commit = on";
+    let (insert, reopens) = ("insert into t values (1)", "insert into t values (1); commit; begin");
+    let extended = |sql, end| x([parse("", sql), bind("", &[]), execute("", 0), end]);
+    let in_class = |set| q(&format!("begin; {set}; {insert}; commit"));
+    let mut cases = vec![
+        (BOTH, q(insert), "08007", "Z I"),
+        (BOTH, q(reopens), "08007", "Z T"),
+        (BOTH, q("insert into t values (1); commit; reset all"), "08007", "Z I"),
+        (BOTH, q("insert into t values (1); commit; select 1 / 0"), "22012", "Z I"),
+        (QUIET, in_class("set local synchronous_commit to on"), "08007", "Z I"),
+        (QUIET, in_class("select synapsedb.set_durability('quorum', true)"), "08007", "Z I"),
+        ("", q("call quiet()"), "08007", "Z I"),
+        ("", extended("call quiet()", sync()), "08007", "Z I"),
+    ];
+    if !needs_sync_before_query() {
+        cases.push((BOTH, extended(insert, raw(b'Q', b"select 1\0")), "08007", "Z I"));
+    }
+    for (case, (before, request, sqlstate, ready)) in cases.into_iter().enumerate() {
+        let (mut wire, _) = Wire::login(endpoint, &[]).await;
+        wire.query(before).await;
+        let response = tokio::select! {
+            response = request.on(&mut wire) => response,
+            never = cancel_every_wait(node) => match never {},
+        };
+        let errors = Vec::from_iter(response.iter().filter(|line| line.starts_with(['E', 'N'])));
+        assert!(matches!(errors[..], [only] if only.contains(sqlstate)), "{case}: {response:?}");
+        assert_eq!(response.last().unwrap(), ready, "{case}");
+    }
+    // A successful confirmation takes no snapshot in the open transaction.
+    let (mut wire, _) = Wire::login(endpoint, &[("client_min_messages", "error")]).await;
+    assert_eq!(wire.query(reopens).await, ["C INSERT 0 1", "C COMMIT", "C BEGIN", "Z T"]);
+    assert_eq!(wire.query("set transaction isolation level serializable").await, ["C SET", "Z T"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,6 +22,15 @@ fn is_snapshot_id(id: &[u8]) -> bool {
     !id.is_empty() && id.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-')
 }
 
+/// Whether a query string contains SET SEED, whose value the server cannot show.
+pub fn sets_seed(text: &[u8]) -> bool {
+    contains(text, b"seed")
+        && texts(text).map(Tokens::of).any(|tokens| {
+            let at = tokens.skip(1, &["session"]);
+            tokens.is(0, &["set"]) && tokens.is(at, &["seed"]) && !tokens.is(at + 1, &["."])
+        })
+}
+
 /// Whether a query string names every parameter that it sets for the session, and all of them have two-part names.
 pub fn sets_only_custom(text: &[u8]) -> bool {
     texts(text).all(|statement| {

@@ -68,8 +68,14 @@ pub(crate) struct Connection {
     pub(crate) starts_global: bool,
     /// Its initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
+    /// It is `repeatable read`.
+    pub(crate) starts_repeatable: bool,
     /// It is `read committed`.
     pub(crate) starts_read_committed: bool,
+    /// Its initial `client_min_messages` is `error`.
+    pub(crate) starts_without_warnings: bool,
+    /// The wait of one of the router's own commits was canceled.
+    pub(crate) has_canceled_wait: bool,
     pub(crate) sequence_function: Option<u32>,
     pub(crate) residue: Option<Residue>,
     /// Exempts the connection from the size of its pool while a pinned session has it.
@@ -191,8 +197,10 @@ impl Connection {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
+                self.starts_repeatable = column(1) == Some("repeatable read");
                 self.starts_read_committed = column(1) == Some("read committed");
-                self.sequence_function = column(2).and_then(|oid| oid.parse().ok());
+                self.starts_without_warnings = column(2) == Some("error");
+                self.sequence_function = column(3).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -239,6 +247,7 @@ impl Connection {
             backend::ERROR_RESPONSE => self.note_last_words(&body),
             backend::PARAMETER_STATUS => self.note_parameter(&body),
             backend::NOTIFICATION_RESPONSE => self.heard.push(body),
+            backend::NOTICE_RESPONSE => self.has_canceled_wait |= messages::is_canceled_wait(&body),
             _ => {}
         }
     }
@@ -488,7 +497,10 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         routine_plans: RoutinePlans::None,
         starts_global: false,
         starts_serializable: false,
+        starts_repeatable: false,
         starts_read_committed: false,
+        starts_without_warnings: false,
+        has_canceled_wait: false,
         sequence_function: None,
         residue: None,
         exemption: None,

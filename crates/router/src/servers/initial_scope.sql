@@ -1,4 +1,5 @@
--- The commit scope and the isolation level with which a session starts, and the functions for sequence values.
+-- The settings with which a session starts, and the functions for sequence values.
 select pg_catalog.current_setting('synapsedb.commit_scope', true),
     pg_catalog.current_setting('default_transaction_isolation'),
+    pg_catalog.current_setting('client_min_messages'),
     -- sequence_function.sql follows.

@@ -52,10 +52,10 @@ pub(crate) async fn look(
 ) -> Result<SessionState, QueryError> {
     let mut sql = include_str!("session_state.sql").to_owned();
     for name in names {
-        let name = quote::literal(name);
+        let (condition, name) = (is_unlisted(name), quote::literal(name));
         let _ = write!(
             sql,
-            " union all select 'custom', {name}, pg_catalog.current_setting({name}, true)"
+            " union all select 'custom', {name}, pg_catalog.current_setting({name}, true) where {condition}"
         );
     }
     let rows = ask_in_utf8(server, &sql).await?;
@@ -75,8 +75,7 @@ pub(crate) async fn look(
                     applied.insert(name.clone(), value.clone());
                     found.session.insert(name.clone(), value.clone());
                 }
-                // A setting of two parts that was reset is empty.
-                "custom" if !value.is_empty() || server.applied.contains_key(name) => {
+                "custom" if must_save(&server.applied, name, value) => {
                     applied.insert(name.clone(), value.clone());
                     found.session.insert(name.clone(), value.clone());
                 }
@@ -105,6 +104,17 @@ pub(crate) async fn look(
     Ok(found)
 }
 
+/// The condition that `pg_settings` lacks a parameter. Only that view shows whether a session has set an extension's.
+fn is_unlisted(name: &str) -> String {
+    let flags = format!("pg_catalog.pg_settings_get_flags({})", quote::literal(name));
+    format!("('NO_SHOW_ALL' operator(pg_catalog.=) any ({flags})) is not false")
+}
+
+/// Whether the value of a custom parameter must be saved. To an application, an empty value differs from none.
+fn must_save(applied: &Settings, name: &str, value: &str) -> bool {
+    !value.is_empty() || !name.starts_with("synapsedb.") || applied.contains_key(name)
+}
+
 /// Updates the connection's settings after a transaction that can have changed only these custom settings. This costs a
 /// fraction of [`look`]. Returns false if `look` is needed nevertheless.
 pub(crate) async fn read_custom(
@@ -118,11 +128,17 @@ pub(crate) async fn read_custom(
     let read =
         |name: &String| format!("pg_catalog.current_setting({}, true)", quote::literal(name));
     let columns: Vec<_> = names.iter().map(read).collect();
-    let Ok(rows) = server.ask(&format!("select {}", columns.join(","))).await else { return false };
+    let mut sql = format!("select {} where true", columns.join(","));
+    for name in names.iter().filter(|name| !server.applied.contains_key(*name)) {
+        let _ = write!(sql, " and {}", is_unlisted(name));
+    }
+    let Some(row) = server.ask(&sql).await.ok().and_then(|mut rows| rows.pop()) else {
+        return false;
+    };
     let mut applied = Rc::clone(&server.applied);
-    for (name, value) in names.iter().zip(rows.into_iter().flatten()) {
-        let value = value.unwrap_or_default();
-        if applied.get(name).map_or("", String::as_str) != value {
+    for (name, value) in names.iter().zip(row) {
+        let Some(value) = value else { continue };
+        if applied.get(name) != Some(&value) && must_save(&applied, name, &value) {
             Rc::make_mut(&mut applied).insert(name.clone(), value);
         }
     }

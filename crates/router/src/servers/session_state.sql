@@ -11,8 +11,9 @@ union all
 select 'pin', null, 'temporary tables'
 where exists (
     select
-    from pg_catalog.pg_class
-    where relnamespace operator(pg_catalog.=) pg_catalog.pg_my_temp_schema()
+    from pg_catalog.pg_depend
+    where refclassid operator(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass::pg_catalog.oid
+        and refobjid operator(pg_catalog.=) pg_catalog.pg_my_temp_schema()
 )
 union all
 select 'pin', null, 'advisory locks'

@@ -115,10 +115,13 @@ impl ResponseForwarder<'_> {
                 continue;
             }
             let Some(message) = data.get(at..at + whole) else { break };
-            if tag == backend::NOTICE_RESPONSE
-                && self.commit.awaits_confirmation(self.context, server, &message[HEADER_BYTES..])
-            {
+            if self.awaits_confirmation(server, tag, &message[HEADER_BYTES..]) {
                 break;
+            }
+            if tag == backend::READY_FOR_QUERY
+                && let Some(error) = self.commit.warnings.take_unconfirmed()
+            {
+                splice.output_at(at).put_slice(&error);
             }
             let action = self.process(server, tag, &message[HEADER_BYTES..]);
             let action = if is_dropped { Action::Drop } else { action };
@@ -245,16 +248,44 @@ impl ResponseForwarder<'_> {
         }
     }
 
-    fn ready(&mut self, server: &mut Connection, status: u8) -> Action {
-        let is_hidden = server.expected.is_hidden();
-        let is_complete = !is_hidden
-            && status == b'I'
+    /// Whether a message waits until the agent or a second connection has confirmed a commit.
+    fn awaits_confirmation(&mut self, server: &Connection, tag: u8, body: &[u8]) -> bool {
+        match (tag, body) {
+            (backend::NOTICE_RESPONSE, _) => {
+                self.commit.awaits_confirmation(self.context, server, body)
+            }
+            (backend::READY_FOR_QUERY, &[status]) if self.commit.confirmation.is_due => {
+                self.ends_request(server)
+                    && !self.can_commit(server, status)
+                    && self.commit.confirms_elsewhere(self.context, server)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the current ReadyForQuery ends a client's request whose commits the router does not control.
+    fn ends_request(&self, server: &Connection) -> bool {
+        !server.expected.is_hidden()
+            && !server.expected.is_prelude()
             && !self.commit.wrapper.is_active()
             && !self.commit.scope.has_responded()
+            && !self.client.pacing.must_rerun()
+    }
+
+    /// Whether the connection is free for a transaction of the router after the current ReadyForQuery.
+    fn can_commit(&self, server: &Connection, status: u8) -> bool {
+        status == b'I'
             && self.client.pacing.holds_back(server)
             && !self.client.inbox.is_batch_open()
-            && !self.client.pacing.must_rerun();
-        if is_complete && self.commit.confirms_request(server) {
+            && server.expected.readies() == 1
+    }
+
+    fn ready(&mut self, server: &mut Connection, status: u8) -> Action {
+        let is_hidden = server.expected.is_hidden();
+        if self.can_commit(server, status)
+            && self.ends_request(server)
+            && self.commit.confirms_request(server)
+        {
             server.status = status;
             return Action::Drop;
         }
@@ -271,9 +302,9 @@ impl ResponseForwarder<'_> {
         if !clients || resubmits {
             return Action::Drop;
         }
-        let is_idle =
-            status == b'I' && server.expected.is_settled() && !self.client.inbox.is_batch_open();
-        self.commit.warnings.responded(is_idle);
+        self.commit.confirmation.is_due &=
+            !server.expected.is_settled() || self.client.inbox.is_batch_open();
+        self.commit.warnings.responded();
         if self.client.pacing.must_rerun() {
             self.statements.forget_parsed();
         }

@@ -18,6 +18,7 @@ use super::statements::{self, SessionStatements};
 use super::stop_reason::StopReason;
 use super::upstream::{ANYTHING, Forwarder, Step};
 use super::worker::Worker;
+use crate::config::Endpoint;
 use crate::route::effect_catalogs::{DatabaseCatalogs, NodeCatalog, RETRY_AFTER, Staleness};
 use crate::servers::connection::{Connection, QueryError};
 use crate::wire::messages::{error_field, second_text, split_text};
@@ -34,6 +35,8 @@ pub(crate) struct SessionEffects {
     node: Option<NodeId>,
     catalog: Arc<NodeCatalog>,
     current: Examination,
+    /// The client uses the split endpoint.
+    is_split: bool,
     /// The catalog was validated for the current request.
     is_validated: bool,
     rejected_at: Option<Instant>,
@@ -84,7 +87,8 @@ impl SessionEffects {
         let database = context.cluster().effects.of(&context.account.database);
         let (node, current, is_validated, rejected_at, unverified) = Default::default();
         let catalog = database.on(context.cluster().own);
-        Self { database, node, catalog, current, is_validated, rejected_at, unverified }
+        let is_split = context.entry.client.endpoint == Endpoint::Split;
+        Self { database, node, catalog, current, is_split, is_validated, rejected_at, unverified }
     }
 
     /// The statement of the latest Query, Bind or FunctionCall.
@@ -112,7 +116,7 @@ impl SessionEffects {
     ) -> Examination {
         let (snapshot, mut found) =
             (self.catalog.snapshot(), Examination { traits, ..Examination::default() });
-        if snapshot.catalog.concerns(traits) {
+        if snapshot.catalog.concerns(traits) || self.is_split && snapshot.catalog.has_unlogged() {
             found.effects = snapshot.catalog.effects_of(text, traits);
         }
         if traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) && !statements.named.is_empty() {

@@ -128,6 +128,14 @@ pub(crate) fn error_field(body: &[u8], field: u8) -> Option<&str> {
     None
 }
 
+/// Whether a NoticeResponse reports that the wait for synchronous replication was canceled.
+pub(crate) fn is_canceled_wait(notice: &[u8]) -> bool {
+    // Unlike the message, the routine does not depend on `lc_messages`. After 57P01, the lost connection is reported.
+    error_field(notice, b'V') == Some("WARNING")
+        && error_field(notice, b'C') != Some("57P01")
+        && error_field(notice, b'R') == Some("SyncRepWaitForLSN")
+}
+
 /// The ErrorResponse with this body, in which a field has another value.
 pub(crate) fn with_error_field(body: &[u8], field: u8, value: &str) -> bytes::Bytes {
     let (replacement, mut message) = ([&[field], value.as_bytes(), b"\0"].concat(), Vec::new());

@@ -74,6 +74,51 @@ async fn only_a_session_level_setting_in_a_view_pins_its_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn state_other_than_tables_and_parameters_pins_the_session() {
+    let cluster = crate::shared().await;
+    for sql in [
+        "select setseed(0.5)",
+        "set seed to 0.5",
+        "create function pg_temp.one() returns int return 1",
+    ] {
+        let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+        client.value(sql).await;
+        assert!(is_pinned(&mut client).await, "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exactly_the_settings_that_a_client_has_made_follow_it() {
+    let cluster = crate::shared().await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    let denied = client.query("do 'begin end'; set plpgsql.variable_conflict = use_column").await;
+    assert!(denied.concat().contains("42501"), "{denied:?}");
+    client.value("set app.emptied = ''").await;
+    client.value("select synapsedb.set_durability('applied')").await;
+    for node in 1..=3 {
+        let show = "select current_setting('app.emptied') || current_setting('synchronous_commit')";
+        let sql = format!("/* synapsedb.route=node {node} */ {show}");
+        assert_eq!(client.value(&sql).await, "remote_apply");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_split_endpoint_reads_unlogged_tables_on_the_primary() {
+    let cluster = crate::shared().await;
+    let objects = "create unlogged table cached_page (id int); insert into cached_page values (7);
+        create view cached_view as table cached_page";
+    create(&cluster, "caching", objects).await;
+    for agent in [1, 2, 3] {
+        let mut client = Wire::through_agent(&cluster.split_endpoint(), agent, &[]).await;
+        assert_eq!(client.value("select sum(id) from caching.cached_page").await, "7");
+        client.value("begin read only").await;
+        assert_eq!(client.value("table caching.cached_view").await, "7");
+        client.value("commit").await;
+    }
+    cluster.write_endpoint().sql("drop schema caching cascade").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn listen_in_a_function_subscribes_the_client() {
     let cluster = crate::shared().await;
     let objects = "create function subscribe(channel text) returns void language plpgsql

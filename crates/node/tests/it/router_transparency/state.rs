@@ -306,5 +306,5 @@ async fn a_transaction_has_one_process() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_seed_is_kept() {
-    same("seed", &[], &[q("select setseed(0.5)"), q("select random() < 2").shows(&["D t"])]).await;
+    same("seed", &[], &[q("select setseed(0.5)"), q("select random()")]).await;
 }

@@ -147,6 +147,7 @@ impl Analysis {
     }
 
     fn routine(&mut self, body: &str) {
+        self.effects.add(&Effects::of_commit_settings(body.as_bytes()));
         self.depth += 1;
         let (fragments, mut unresolved) = (plpgsql::fragments(body), Vec::new());
         for fragment in &fragments {
@@ -270,7 +271,8 @@ impl Analysis {
                 self.effects.insert_if(holds, E::Holds);
             }
             "TransactionStmt" => self.effects.insert_if(self.depth > 0, E::Commits),
-            "ListenStmt" | "PrepareStmt" | "LoadStmt" => self.effects.insert(&[E::Holds]),
+            "ListenStmt" | "PrepareStmt" => self.effects.insert(&[E::Holds]),
+            "LoadStmt" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),
             "UnlistenStmt" | "DeallocateStmt" | "DiscardStmt" => {
                 self.effects.insert(&[E::Releases])
             }

@@ -144,6 +144,7 @@ impl Graph {
         let [_, read, _, insert] = self.nodes(name);
         let Catalog { effects, sources, .. } = &mut self.catalog;
         effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
+        effects[read].insert_if(kind == "unlogged", Effect::Unlogged);
         match (kind.as_str(), code.parse()) {
             ("table" | "unlogged", _) => {
                 self.table_reads.insert(read);
@@ -241,8 +242,9 @@ impl Graph {
                 && !catalog.effects[position + Access::Call as usize].is_trivial();
             catalog.has_row_functions |= name.starts_with('.') && *read != Effects::default();
             catalog.has_node_local |= read.has(&[Effect::NodeLocal]);
-            // Only sharding needs to know about unlogged tables, and it examines every statement.
-            catalog.affects_reads |= Effects::of(&[Effect::Volatile, Effect::NodeLocal]).add(read);
+            // Only sharding and read/write splitting need to know about unlogged tables, and examine every statement.
+            catalog.affects_reads |=
+                Effects::of(&[Effect::Volatile, Effect::NodeLocal, Effect::Unlogged]).add(read);
         }
         catalog
     }
@@ -279,7 +281,7 @@ fn dependency(code: &str) -> Analysis {
 fn generalized(effects: &Effects) -> Effects {
     let mut general = effects.without_items();
     // One such table must not make every generic audit trigger fail or pin its session.
-    general.weaken(&[Effect::AdvisoryLock, Effect::SetsComputed]);
+    general.weaken(&[Effect::AdvisoryLock, Effect::SetsComputed, Effect::HoldsUnlisted]);
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),

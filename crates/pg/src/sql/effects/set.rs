@@ -4,6 +4,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use crate::sql::keyword::{self, Function};
+use crate::sql::lexer::is_any;
 use crate::sql::traits::Flags;
 
 /// The maximum number of items of one kind. It keeps the propagation linear in the size of the schema.
@@ -32,6 +33,18 @@ pub enum Effect {
     Holds,
     /// Releases such state.
     Releases,
+    /// Creates session state that the server cannot list, such as a random seed or a `dblink` connection.
+    HoldsUnlisted,
+    /// Releases such state.
+    ReleasesUnlisted,
+    /// Sets `client_min_messages` to `error`.
+    SuppressesWarnings,
+    /// Makes commits wait until other members have stored them.
+    AwaitsFlush,
+    /// Makes commits wait until other members have applied them.
+    AwaitsApply,
+    /// Uses an unlogged table.
+    Unlogged,
     /// Acquires an advisory lock.
     AdvisoryLock,
     /// Uses state that each server has for itself, such as a lock or an unlogged table.
@@ -103,6 +116,30 @@ impl Effects {
         }
     }
 
+    /// The effects of the settings in SQL, including its strings, on the wait of a commit. A computed value counts as
+    /// the worst one.
+    pub fn of_commit_settings(text: &[u8]) -> Self {
+        let words = text.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+        let (mut effects, mut verb, mut name) = (Self::default(), &b""[..], &b""[..]);
+        for value in words.filter(|word| !word.is_empty() && !is_any(word, &["to"])) {
+            let sets = |parameter| {
+                is_any(name, &[parameter])
+                    && is_any(verb, &["set", "local", "session", "set_config"])
+            };
+            if sets("client_min_messages") {
+                let shows_warnings = is_any(value, &["warning", "notice", "info", "log"]);
+                effects.insert_if(!shows_warnings, Effect::SuppressesWarnings);
+            } else if (sets("synchronous_commit") || is_any(name, &["set_durability"]))
+                && !is_any(value, &["local", "off", "false", "no", "0"])
+            {
+                let is_flush = is_any(value, &["on", "true", "remote_write", "quorum"]);
+                effects.insert(&[if is_flush { Effect::AwaitsFlush } else { Effect::AwaitsApply }]);
+            }
+            (verb, name) = (name, value);
+        }
+        effects
+    }
+
     /// Whether the set contains one of these effects.
     #[inline]
     pub fn has(&self, any: &[Effect]) -> bool {
@@ -151,7 +188,8 @@ impl Effects {
         }
     }
 
-    pub(super) fn without_items(&self) -> Self {
+    /// The set without the effects on specific objects.
+    pub fn without_items(&self) -> Self {
         Self { bits: self.bits, items: Vec::new() }
     }
 
@@ -161,6 +199,15 @@ impl Effects {
         let starts = |any: &[&str]| any.iter().any(|prefix| name.starts_with(prefix));
         let mut effects = Self::of(match name {
             "set_config" => &[E::Sets, E::SetsComputed, E::MaySetScope],
+            "set_durability" => &[E::Sets],
+            "setseed"
+            | "dblink_connect"
+            | "dblink_connect_u"
+            | "pg_backup_start"
+            | "pg_replication_origin_session_setup" => &[E::Holds, E::HoldsUnlisted],
+            "dblink_disconnect" | "pg_backup_stop" | "pg_replication_origin_session_reset" => {
+                &[E::ReleasesUnlisted]
+            }
             "nextval" => &[E::Draws],
             "setval" => &[E::Draws, E::NodeLocal],
             "currval" | "lastval" => &[E::ReadsSequence],

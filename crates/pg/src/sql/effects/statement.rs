@@ -1,7 +1,7 @@
 //! Determines the effects that a client's statements have in addition to their lexical traits.
 //!
 //! Parsing every statement would be too slow, so the names among its tokens are looked up in the catalog. A property
-//! test checks that this never finds less than the parser. DO, LOCK and computed parameter names need the parser.
+//! test checks that this never finds less than the parser. DO, LOCK, LOAD and computed parameter names are parsed.
 
 use std::borrow::Cow;
 
@@ -26,7 +26,12 @@ const DDL_VERBS: &[&str] = &[
 impl Catalog {
     /// Whether a query string with these traits may have effects other than reading unlogged tables.
     pub fn concerns(&self, traits: Flags) -> bool {
-        self.affects_reads || traits.has(Flags::WRITES.with(Flags::CALLS))
+        self.affects_reads || traits.has(Flags::WRITES.with(Flags::CALLS).with(Flags::MAY_HOLD))
+    }
+
+    /// Whether a plain query may read an unlogged table.
+    pub fn has_unlogged(&self) -> bool {
+        self.has_node_local
     }
 
     /// The effects of a query string with these traits, apart from its own locking clauses.
@@ -57,7 +62,7 @@ impl Catalog {
         let mut effects = Effects::default();
         // Only EXECUTE supplies the parameters of PREPARE.
         let defers_name = traits.has(Flags::SETS_UNNAMED) && has_verb(statement, &["prepare"]);
-        if defers_name || has_verb(statement, &["do", "lock"]) {
+        if defers_name || has_verb(statement, &["do", "lock", "load"]) {
             return self.of_parsed(statement);
         } else if runs_code(statement) {
             let writes_all = has_verb(statement, &["truncate", "refresh"]);

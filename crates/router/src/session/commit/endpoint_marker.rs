@@ -159,7 +159,9 @@ impl Forwarder<'_, '_> {
     pub(crate) fn plan_query(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> Plan {
         let writes = is_opaque || self.may_write(seen);
         self.commit.marking.wrote |= writes;
-        if !self.commit.marking.wrote || !self.commit.guards_scope(self.context, self.settings) {
+        if !self.commit.marking.wrote
+            || !self.commit.guards_scope(self.context, self.settings, self.server)
+        {
             return Plan::Nothing;
         }
         let (in_block, ends) = (self.is_in_block(), is_opaque || seen.has(Flags::END));
@@ -189,6 +191,9 @@ impl Forwarder<'_, '_> {
                 self.stop = Some(StopReason::NeedsBracket);
                 return Plan::Wait;
             }
+            if may_commit {
+                self.commit.confirmation.note_unmarked(self.context, self.server);
+            }
             return Plan::Nothing;
         }
         match commits {
@@ -202,6 +207,9 @@ impl Forwarder<'_, '_> {
 
     /// Sends what precedes a Query or FunctionCall, which `controls` transactions or not.
     pub(crate) fn precede_query(&mut self, plan: Plan, controls: bool) {
+        if plan == Plan::Bracket {
+            self.commit.confirmation.note_unmarked(self.context, self.server);
+        }
         match plan {
             Plan::Nothing | Plan::Wait => {}
             Plan::Marker(traits) => {
@@ -231,11 +239,16 @@ impl Forwarder<'_, '_> {
 
     /// Handles a Bind before it is sent. Returns false if it must wait for earlier responses.
     pub(super) fn precede_bind(&mut self, traits: Flags, shape: Shape) -> bool {
-        if shape.commits == Commits::Internally && self.context.marks_endpoint() {
-            match self.is_in_block() {
-                None => return false,
-                Some(false) => self.open_bracket_in_batch(),
-                Some(true) => {}
+        if shape.commits == Commits::Internally {
+            let (marks, in_block) = (self.context.marks_endpoint(), self.is_in_block());
+            match in_block {
+                None if marks => return false,
+                Some(false) if marks => self.open_bracket_in_batch(),
+                None | Some(_) => {}
+            }
+            if in_block != Some(true) {
+                self.commit.confirmation.note_effects(&self.settings.effects.current().effects);
+                self.commit.confirmation.note_unmarked(self.context, self.server);
             }
         }
         self.commit.marking.wrote |= self.may_write(traits);
@@ -280,7 +293,7 @@ impl Forwarder<'_, '_> {
         let marking = &self.commit.marking;
         if ends_with_changes(traits)
             && marking.wrote
-            && self.commit.guards_scope(self.context, self.settings)
+            && self.commit.guards_scope(self.context, self.settings, self.server)
         {
             // In a failed transaction the marker would raise an error, and the server would skip the COMMIT.
             if self.is_busy() {
@@ -305,7 +318,7 @@ impl Forwarder<'_, '_> {
         if *wrote
             && batch.executed
             && !batch.copies_in
-            && self.commit.guards_scope(self.context, self.settings)
+            && self.commit.guards_scope(self.context, self.settings, self.server)
         {
             return self.is_in_block().map(|in_block| !in_block);
         }

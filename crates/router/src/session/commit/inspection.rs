@@ -30,7 +30,7 @@ impl Forwarder<'_, '_> {
         let is_unguarded = in_batch || text.is_none();
         let is_candidate = (is_unguarded || seen.has(Flags::UTILITY))
             && (self.commit.marking.wrote || text.is_none() || self.may_write(seen))
-            && self.commit.guards_scope(self.context, self.settings)
+            && self.commit.guards_scope(self.context, self.settings, self.server)
             && self.commit.is_scope_uncertain(self.context, self.settings);
         if !is_candidate {
             return None;
@@ -91,7 +91,7 @@ impl Forwarder<'_, '_> {
 
     /// Handles the Bind of a statement that may end transactions. Returns false if it must wait.
     pub(super) fn inspect_routine(&mut self, text: &[u8]) -> bool {
-        if !self.commit.guards_scope(self.context, self.settings)
+        if !self.commit.guards_scope(self.context, self.settings, self.server)
             || !self.commit.is_scope_uncertain(self.context, self.settings)
         {
             return true;

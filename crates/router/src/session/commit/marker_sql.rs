@@ -3,15 +3,20 @@
 
 use crate::session::sql_text::without_comments;
 
-pub(super) const OUTCOME_MARKER: &str =
-    without_comments!(concat!(include_str!("outcome_marker.sql"), include_str!("scope_guard.sql")));
-pub(super) const ENDPOINT_MARKER: &str = without_comments!(concat!(
-    include_str!("endpoint_marker.sql"),
-    include_str!("scope_guard.sql")
-));
+macro_rules! marker {
+    ($start:expr) => {
+        without_comments!(concat!(
+            $start,
+            include_str!("enable_warnings.sql"),
+            include_str!("scope_guard.sql")
+        ))
+    };
+}
+
+pub(super) const OUTCOME_MARKER: &str = marker!(include_str!("outcome_marker.sql"));
+pub(super) const ENDPOINT_MARKER: &str = marker!(include_str!("endpoint_marker.sql"));
 /// For a transaction that needs no marker.
-pub(super) const GUARD: &str =
-    without_comments!(concat!("select\n", include_str!("scope_guard.sql")));
+pub(super) const GUARD: &str = marker!("select\n");
 
 /// The statements that follow a request in which no marker could be inserted.
 pub(super) const CLOSE_BRACKET: &str = without_comments!(include_str!("bracket_close.sql"));

@@ -1,6 +1,7 @@
 //! Controls how a session's transactions commit: the markers that precede a commit, the commit scope, two-phase commit,
 //! and the outcome of a commit whose connection was lost.
 
+mod confirmation;
 pub(super) mod endpoint_marker;
 mod global;
 mod inspection;
@@ -20,6 +21,7 @@ use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 use super::context::SessionContext;
 use crate::config::PoolMode;
 use crate::servers::connection::Connection;
+use confirmation::Confirmation;
 use endpoint_marker::MarkerState;
 use outcome::RequestTracker;
 use scope::ScopeState;
@@ -33,6 +35,7 @@ pub(crate) struct CommitState {
     pub(super) marking: MarkerState,
     pub(super) wrapper: Wrapper,
     pub(super) warnings: CommitWarnings,
+    pub(super) confirmation: Confirmation,
     pub(super) scope: ScopeState,
     /// The scope guard has rejected a commit, so all further commits are intercepted.
     has_hidden_scope: bool,
@@ -47,12 +50,19 @@ pub(crate) struct CommitState {
 impl CommitState {
     /// Records a statement that the client sends or executes.
     pub(super) fn note_statement(&mut self, text: &[u8], seen: Flags) {
-        self.warnings.note_text(text, seen);
         self.scope.note_text(text, seen);
         self.may_hide_scope |= inspection::hides_setter(text, seen);
     }
 
+    /// Records the settings of a statement whose traits include those of the functions that it calls.
+    pub(super) fn note_settings(&mut self, text: &[u8], seen: Flags) {
+        if seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY)) {
+            self.confirmation.note_effects(&Effects::of_commit_settings(text));
+        }
+    }
+
     pub(super) fn note_effects(&mut self, effects: &Effects) {
+        self.confirmation.note_effects(effects);
         self.may_hide_scope |= effects.has(&[Effect::MaySetScope, Effect::Unknown]);
     }
 
@@ -73,7 +83,12 @@ impl CommitState {
         std::mem::take(&mut self.hides_next_tag)
     }
 
+    pub(super) fn connection_released(&mut self) {
+        self.confirmation = Confirmation::default();
+    }
+
     pub(super) fn connection_closed(&mut self) {
+        self.confirmation.is_due = false;
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
     }
 

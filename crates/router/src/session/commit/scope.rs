@@ -200,11 +200,18 @@ impl ScopeState {
 
 impl CommitState {
     /// Whether the commits on the current server connection get the scope guard, alone or as part of a marker.
-    pub(super) fn guards_scope(&self, context: &SessionContext, settings: &ClientSettings) -> bool {
+    pub(super) fn guards_scope(
+        &self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        server: &Connection,
+    ) -> bool {
         !context.route().guarded
             && !context.is_replication()
             && context.worker.markers.is_replicated(&context.account.database)
-            && (context.marks_endpoint() || self.is_scope_uncertain(context, settings))
+            && (context.marks_endpoint()
+                || self.is_scope_uncertain(context, settings)
+                || self.confirmation.may_lack_warnings(server))
     }
 
     /// Whether anything but the router's own tracking may decide the scope. Otherwise no check is added.

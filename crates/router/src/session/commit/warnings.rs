@@ -3,39 +3,33 @@
 //! confirm the commit, and the client sees an ordinary success.
 //!
 //! `client_min_messages = error` suppresses that warning, so a marker lowers the setting for its commit. A request
-//! without a marker is instead followed by a commit of the router, which waits for the same members.
+//! without a marker is instead followed by a commit of the router (see `confirmation`).
 
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
 use super::CommitState;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
 use crate::session::downstream::Action;
-use crate::wire::messages::{Failure, error_field};
-
-/// The function that raises the warning. Unlike the message, its name does not depend on `lc_messages`.
-const ROUTINE: &str = "SyncRepWaitForLSN";
+use crate::wire::messages::{Failure, error_field, is_canceled_wait};
 
 /// The state of the request in progress with respect to that warning.
 #[derive(Default)]
 pub(crate) struct CommitWarnings {
     /// A marker has lowered `client_min_messages` for the commit: the client did not ask for warnings.
     are_unwanted: bool,
-    /// A statement names `client_min_messages`, so its value after the request proves nothing.
-    may_be_suppressed: bool,
     /// The request is complete, and the router's own commit is in progress.
     is_confirming: bool,
     has_request_failed: bool,
     /// The client has received the error, so the rest of the response is dropped.
     has_failed: bool,
-    /// The request to the agent. The server's response waits for it, beginning with the warning.
+    /// The request to the agent or a second connection. The rest of the server's response waits for it.
     confirmation: Option<LocalBoxFuture<'static, bool>>,
-    /// The result of that request, until the warning is processed.
+    /// The result of that request, until the warning or ReadyForQuery is processed.
     is_confirmed: Option<bool>,
 }
 
@@ -43,13 +37,28 @@ impl CommitState {
     /// Takes the ReadyForQuery of a request that leaves no transaction open. Returns whether it is withheld because the
     /// request's commits must be confirmed first.
     pub(crate) fn confirms_request(&mut self, server: &Connection) -> bool {
-        let is_due =
-            server.is_bracketed && server.expected.readies() == 1 && !self.warnings.has_failed;
+        let is_due = (server.is_bracketed || self.confirmation.is_due) && !self.warnings.has_failed;
         if is_due {
             self.warnings.is_confirming = true;
-            self.wrapper.confirm(self.warnings.may_be_suppressed);
+            self.wrapper.confirm(self.confirmation.statement(server));
+            self.confirmation.is_due = false;
         }
         is_due
+    }
+
+    /// Takes a ReadyForQuery after which the router cannot commit on the same connection. Returns whether it must be
+    /// processed again after [`CommitWarnings::poll_confirmation`].
+    pub(crate) fn confirms_elsewhere(
+        &mut self,
+        context: &SessionContext,
+        server: &Connection,
+    ) -> bool {
+        let warnings = &mut self.warnings;
+        if warnings.is_confirmed.is_some() || warnings.has_failed || warnings.has_request_failed {
+            return false;
+        }
+        warnings.confirmation = Some(self.confirmation.on_second_connection(context, server));
+        true
     }
 
     /// Whether this NoticeResponse must be processed again after [`CommitWarnings::poll_confirmation`].
@@ -74,11 +83,11 @@ impl CommitState {
 }
 
 impl CommitWarnings {
-    pub(super) fn note_text(&mut self, text: &[u8], seen: Flags) {
-        const NAME: &[u8] = b"client_min_messages";
-        self.may_be_suppressed |= seen
-            .has(Flags::UTILITY.with(Flags::MAY_SET).with(Flags::SETS_LOCALLY))
-            && text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME));
+    /// The error that precedes the current ReadyForQuery, if a second connection has failed to confirm the request.
+    pub(crate) fn take_unconfirmed(&mut self) -> Option<Bytes> {
+        let has_failed = !self.is_confirmed.take()?;
+        self.has_failed |= has_failed;
+        has_failed.then(canceled_wait)
     }
 
     /// Takes an ErrorResponse. An error of the router's own commit is replaced, because it rolls nothing back.
@@ -100,8 +109,8 @@ impl CommitWarnings {
     }
 
     /// The client receives ReadyForQuery.
-    pub(crate) fn responded(&mut self, is_idle: bool) {
-        *self = Self { may_be_suppressed: self.may_be_suppressed && !is_idle, ..Self::default() };
+    pub(crate) fn responded(&mut self) {
+        *self = Self::default();
     }
 
     /// Takes the DataRow of a marker, whose last column shows whether it has lowered `client_min_messages`.
@@ -144,7 +153,7 @@ impl CommitWarnings {
 
     /// Whether the server sent this NoticeResponse only because of the marker.
     pub(crate) fn is_unwanted(&self, notice: &[u8]) -> bool {
-        self.are_unwanted && is_warning(notice)
+        self.are_unwanted && error_field(notice, b'V') == Some("WARNING")
     }
 
     /// Whether a message of this type is dropped because it follows the error.
@@ -164,20 +173,9 @@ fn canceled_wait() -> Bytes {
     let failure = Failure {
         sqlstate: "08007",
         message: "the wait for other members to confirm the commit was cancelled; the transaction is committed \
-                  on the primary, but may be discarded in a failover"
+                  on its node, but may be discarded in a failover"
             .to_owned(),
         hint: "Check whether the transaction took effect before retrying it.".to_owned(),
     };
     failure.error()
-}
-
-fn is_canceled_wait(notice: &[u8]) -> bool {
-    // If the session was terminated instead, the connection is lost next, and that is reported.
-    is_warning(notice)
-        && error_field(notice, b'C') != Some("57P01")
-        && error_field(notice, b'R') == Some(ROUTINE)
-}
-
-fn is_warning(notice: &[u8]) -> bool {
-    error_field(notice, b'V') == Some("WARNING")
 }

@@ -11,7 +11,7 @@
 
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{CLOSE_BRACKET, CONFIRM, ENDPOINT_MARKER, GUARD};
+use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::session::client::input_buffer::InputBuffer;
@@ -19,16 +19,14 @@ use crate::session::statements::shared::NAME_PREFIX;
 use crate::wire::messages::put_message;
 
 /// The statements that end a hidden block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum End {
     #[default]
     MarkAndCommit,
     GuardAndCommit,
     Rollback,
-    /// Closes the bracket. Unless `is_forced`, the confirmation depends on the current `client_min_messages`.
-    Confirm {
-        is_forced: bool,
-    },
+    /// Closes the bracket, if any, and runs this statement.
+    Confirm(String),
 }
 
 /// The hidden transaction block around the request in progress.
@@ -81,7 +79,7 @@ impl Wrapper {
     pub(super) fn start(&mut self, marks_endpoint: bool, is_pipelined: bool) {
         (self.phase, self.is_pipelined) = (Phase::Running, is_pipelined);
         self.commit = if marks_endpoint { End::MarkAndCommit } else { End::GuardAndCommit };
-        self.unsent_end = is_pipelined.then_some(self.commit);
+        self.unsent_end = is_pipelined.then(|| self.commit.clone());
     }
 
     /// Starts a request whose commit is resubmitted.
@@ -91,9 +89,9 @@ impl Wrapper {
         self.resubmission = Some(resubmission);
     }
 
-    /// Continues a bracketed request, whose ReadyForQuery has arrived, with the confirmation of its commits.
-    pub(super) fn confirm(&mut self, is_forced: bool) {
-        (self.phase, self.unsent_end) = (Phase::Ending, Some(End::Confirm { is_forced }));
+    /// Continues a request, whose ReadyForQuery has arrived, with the confirmation of its commits.
+    pub(super) fn confirm(&mut self, sql: String) {
+        (self.phase, self.unsent_end) = (Phase::Ending, Some(End::Confirm(sql)));
     }
 
     /// Whether the request in progress will be followed by a resubmitted commit.
@@ -147,7 +145,7 @@ impl Wrapper {
             return false;
         }
         self.has_failed |= status != b'T';
-        self.unsent_end = Some(if status == b'T' { self.commit } else { End::Rollback });
+        self.unsent_end = Some(if status == b'T' { self.commit.clone() } else { End::Rollback });
         self.phase = Phase::Ending;
         true
     }
@@ -197,18 +195,18 @@ impl Wrapper {
         let Some(end) = self.unsent_end.take() else { return };
         let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
         let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
-        let parts = match end {
-            End::MarkAndCommit => [execute.as_deref().unwrap_or(ENDPOINT_MARKER), "commit", ""],
-            End::GuardAndCommit => [GUARD, "commit", ""],
-            End::Rollback => ["", "rollback", ""],
-            End::Confirm { is_forced } => {
-                server.is_bracketed = false;
-                [CLOSE_BRACKET, CONFIRM, if is_forced { " or true" } else { "" }]
-            }
+        let parts = match &end {
+            End::MarkAndCommit => [execute.as_deref().unwrap_or(ENDPOINT_MARKER), "commit"],
+            End::GuardAndCommit => [GUARD, "commit"],
+            End::Rollback => ["", "rollback"],
+            End::Confirm(sql) => [
+                if std::mem::take(&mut server.is_bracketed) { CLOSE_BRACKET } else { "" },
+                sql.as_str(),
+            ],
         };
-        let [check, sql, condition] = parts.map(str::as_bytes);
+        let [check, sql] = parts.map(str::as_bytes);
         let separator: &[u8] = if check.is_empty() { b"" } else { b";" };
-        put_message(out, b'Q', &[check, separator, sql, condition, b"\0"]);
+        put_message(out, b'Q', &[check, separator, sql, b"\0"]);
         server.unnamed = None;
     }
 }

@@ -24,6 +24,7 @@ impl Session {
     pub(super) fn release(&mut self, checkout: Checkout) {
         self.statements.named.forget_gone();
         self.client.retry.done();
+        self.commit.connection_released();
         let now = self.record_checkout(checkout.pool.as_ref(), &checkout.flow, checkout.since);
         self.routing.forget_write();
         self.settings.clear_use();

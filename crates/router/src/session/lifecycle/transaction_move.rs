@@ -74,6 +74,7 @@ impl Session {
             self.moves.set_obstacle(self.context.entry.pin.get().map(Obstacle::State));
             return self.resume_on(pinned, setup).await;
         }
+        self.commit.note_settings(setup.as_deref().unwrap_or_default().as_bytes(), Flags::MAY_SET);
         if node.is_some() && self.context.route().to == Endpoint::Write {
             self.context.entry.route.set(Route { to: Endpoint::Read, guarded: true });
             self.shards.end_transaction(&self.context);

@@ -68,13 +68,13 @@ impl Forwarder<'_, '_> {
         self.settings.effects.current().effects.has(&[Effect::AdvisoryLock])
     }
 
-    /// Whether a statement takes an advisory lock, may do so, or would pin a read-only connection.
+    /// Whether a statement may take an advisory lock, or on a reader, would pin it or read an unlogged table.
     fn needs_primary(&self, statement: &Examination) -> bool {
         let Examination { effects, traits, .. } = statement;
         let is_unknown = effects.has(&[Effect::Unknown]) && effects.has(&[Effect::Volatile]);
         let prefers = match self.client.pacing.is_on_reader() {
             true => {
-                (is_unknown || statement.may_pin())
+                (is_unknown || statement.may_pin() || effects.has(&[Effect::Unlogged]))
                     && !traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED))
             }
             false => is_unknown,

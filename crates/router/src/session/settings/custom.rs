@@ -22,6 +22,8 @@ pub(crate) struct CustomSettings {
     pub(super) has_unknown: bool,
     /// A statement has computed the name of such a setting, which pins the session.
     pub(super) has_computed: bool,
+    /// The connection has other state that the server cannot list or reset, which pins the session permanently.
+    pub(super) has_unlisted: bool,
     /// The latest statement has reset all settings.
     is_reset: bool,
     /// The transaction may have changed settings other than those in `names`.
@@ -87,12 +89,15 @@ impl CustomSettings {
     /// Records the settings that a statement changes directly.
     pub(crate) fn note_statement(&mut self, text: &[u8], traits: Flags) {
         self.has_general |= traits.has(Flags::MAY_SET) && !session_scope::sets_only_custom(text);
+        self.has_unlisted |= traits.has(Flags::MAY_SET) && session_scope::sets_seed(text);
         self.has_setter |= traits.has(Flags::MAY_SET);
     }
 
     /// Records the settings that a statement changes indirectly.
     pub(crate) fn note_effects(&mut self, effects: &Effects) {
         self.has_computed |= effects.has(&[Effect::SetsComputed]);
+        self.has_unlisted |=
+            effects.has(&[Effect::HoldsUnlisted]) && !effects.has(&[Effect::ReleasesUnlisted]);
         self.has_unknown |= effects.has(&[Effect::SetsComputed, Effect::Unknown]);
         self.has_general |= self.has_unknown || effects.has(&[Effect::Sets]);
         self.has_setter |= effects.has(&[Effect::Sets, Effect::SetsComputed])

@@ -91,6 +91,8 @@ impl ClientSettings {
             session_state::look(server, &context.account.user, &names, interner).await?;
         state.pin =
             state.pin.or(self.custom.has_computed.then_some("a parameter with a computed name"));
+        state.pin =
+            state.pin.or(self.custom.has_unlisted.then_some("state that the server cannot list"));
         Ok(state)
     }
 

@@ -156,7 +156,9 @@ impl<'a> Forwarder<'a, '_> {
         if ends && matches!(step, Step::Next) {
             self.follow_request();
             // After an error in an earlier batch, a Query gets no response before the next Sync.
-            if self.server.is_bracketed && (tag == b'S' || self.server.expected.cycles() == 1) {
+            if (self.server.is_bracketed || self.commit.confirmation.is_due)
+                && (tag == b'S' || self.server.expected.cycles() == 1)
+            {
                 self.client.pacing.pause_after_request();
             }
             self.settings.effects.expire_validation();
@@ -180,6 +182,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         if self.sequences.is_pending()
             && !server.is_bracketed
+            && !self.commit.confirmation.is_due
             && (is_wrapped || self.commit.requests.ends_transaction())
             && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
@@ -585,6 +588,7 @@ impl<'a> Forwarder<'a, '_> {
         self.commit.note_statement(text, traits);
         self.settings.custom.note_statement(text, traits);
         let seen = traits.with(self.settings.effects.current().indirect_traits());
+        self.commit.note_settings(text, seen);
         self.settings.add_traits(seen);
         self.completion.flow.note_statement(seen);
         seen

@@ -1,0 +1,89 @@
+//! Confirms commits that no marker precedes while `client_min_messages = error` may hide a canceled wait.
+//!
+//! The router commits once more, with warnings enabled, before the client receives ReadyForQuery. If the client's
+//! connection has an open transaction or further requests, it does so on a second connection.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use synapsedb_pg::quote;
+use synapsedb_pg::sql::effects::{Effect, Effects};
+
+use super::marker_sql::CONFIRM;
+use crate::servers::connection::{self, Connection};
+use crate::session::context::SessionContext;
+
+/// How long a second connection waits. The client cannot cancel it, and its open transaction could block decoding.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CLASS: &str = "synchronous_commit";
+
+/// What determines whether and how a session's commits are confirmed.
+#[derive(Default)]
+pub(crate) struct Confirmation {
+    /// The effects of the statements since the server connection was assigned.
+    effects: Effects,
+    /// A request in progress may commit without a marker and without warnings.
+    pub(crate) is_due: bool,
+}
+
+impl Confirmation {
+    pub(super) fn note_effects(&mut self, effects: &Effects) {
+        self.effects.add(&effects.without_items());
+    }
+
+    pub(super) fn may_lack_warnings(&self, server: &Connection) -> bool {
+        server.starts_without_warnings
+            || self.effects.has(&[Effect::SuppressesWarnings])
+            || server.applied.get("client_min_messages").is_some_and(|level| level == "error")
+    }
+
+    /// The current request may commit where no marker can be inserted.
+    pub(super) fn note_unmarked(&mut self, context: &SessionContext, server: &Connection) {
+        self.is_due |= self.may_lack_warnings(server)
+            && !context.route().guarded
+            && context.worker.markers.may_mark(&context.account.database);
+    }
+
+    /// The commit, in the strongest class that the request may have used. If it is not due, the server decides.
+    pub(super) fn statement(&self, server: &Connection) -> String {
+        let class = match server.applied.get(CLASS).map(String::as_str) {
+            _ if self.effects.has(&[Effect::AwaitsApply]) => "'remote_apply'",
+            Some("remote_apply") => "'remote_apply'",
+            _ if self.effects.has(&[Effect::AwaitsFlush]) => "'on'",
+            Some("on" | "remote_write") => "'on'",
+            Some(_) | None => "null",
+        };
+        CONFIRM.replace("$1", class) + if self.is_due { " or true" } else { "" }
+    }
+
+    /// Commits on a second connection. The result is whether the members have confirmed that commit.
+    pub(super) fn on_second_connection(
+        &self,
+        context: &SessionContext,
+        server: &Connection,
+    ) -> LocalBoxFuture<'static, bool> {
+        let (worker, account) = (Rc::clone(&context.worker), Rc::clone(&context.account));
+        let (baseline, address) = (Rc::clone(&context.baseline), Rc::clone(&server.cancel.address));
+        let set =
+            server.applied.get(CLASS).map(|it| format!("set {CLASS} = {};", quote::literal(it)));
+        let sql = set.unwrap_or_default() + &self.statement(server);
+        Box::pin(async move {
+            let opened =
+                connection::open_for(&account, &address, &baseline.parameters, &worker.servers);
+            let mut second = match opened.await {
+                Ok(opened) => opened.server,
+                Err(error) => {
+                    tracing::warn!("could not connect to confirm a commit: {error}");
+                    return false;
+                }
+            };
+            let result = tokio::time::timeout(TIMEOUT, second.ask(&sql)).await;
+            if result.is_err() {
+                // A waiting backend does not notice that its connection is closed.
+                let _ = second.cancel.send(&worker.servers).await;
+            }
+            matches!(result, Ok(Ok(_))) && !second.has_canceled_wait
+        })
+    }
+}
