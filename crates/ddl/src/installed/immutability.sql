@@ -102,6 +102,44 @@ language sql stable set search_path = pg_catalog, pg_temp as $cast$
         where (castsource, casttarget) = (source, target) and c.oid < 16384 and (castmethod = 'b' or provolatile = 'i')))
 $cast$;
 
+-- Replaces the casts to enums with casts to text. PostgreSQL declares them stable because labels can be renamed, but all
+-- nodes have the same labels. An enum is kept if user code could distinguish it from text.
+create or replace function synapsedb.with_enums_as_text(inout expression text, types text[]) language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $enums$
+declare
+    name text;
+begin
+    for name in
+        select e.typname from unnest(types::regtype[]) used join pg_type t on t.oid = used
+        join pg_type e on e.oid = coalesce(nullif(t.typelem, 0), t.oid)
+        where e.typtype = 'e' and e.typname ~ '^\w+$'
+            and not exists (select from pg_cast where array[castsource, casttarget] && array[e.oid, e.typarray])
+            and not exists (select from pg_proc where oid >= 16384 and proargtypes::oid[] && array[e.oid, e.typarray])
+    loop
+        expression := regexp_replace(expression,
+            format('::\s*((\w+|"[^"]+")\.)?("%s"|%1$s\M)', name) collate "C", '::text', 'g');
+        -- Prisma converts an array through its text form.
+        expression := replace(expression, '::text::text[]', '::text[]');
+    end loop;
+end
+$enums$;
+
+-- Whether a conversion depends only on the time zone, and that has no rules in which the nodes could differ.
+create or replace function synapsedb.is_utc_cast(source regtype, target regtype) returns boolean language sql stable
+set search_path = pg_catalog, pg_temp as $utc$
+    select array[source, target] <@ '{date, timestamp, timestamptz}' and current_setting('timezone') ~ '^(Etc/)?(UTC|GMT)$'
+$utc$;
+
+-- Whether a new column has the same constant in all rows. `expression` is the stored form of its default.
+create or replace function synapsedb.is_constant_column(name name, expression text, source text) returns boolean
+language sql stable set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $constant$
+    select case when name !~ '^\w{1,62}$' or source ~* 'u&"' then false
+        -- A later subcommand can replace the default.
+        else source !~* ('\m' || name || '\M"?\s*((set|drop|type)\M|--|/\*)') and (expression is null
+            or expression !~ '\{(?!CONST |FUNCEXPR |RELABELTYPE |ARRAYEXPR )' and not synapsedb.has_clock_literal(source)
+                and synapsedb.has_only_immutable_calls(expression)) end
+$constant$;
+
 -- Whether a statement that has rewritten `target` or its descendants has computed only immutable values. The statement is one of
 -- those in `source`, so every clause that could be its own must pass.
 create or replace function synapsedb.is_immutable_rewrite(target oid, changes json, source text, role text, path text)
@@ -109,11 +147,16 @@ returns boolean language plpgsql set search_path = pg_catalog, pg_temp as $rewri
 declare
     is_partial constant boolean := exists (select from synapsedb.placement p
         join synapsedb.changed_columns(changes) c on c.relation = p.relation where p.nodes <> '{}');
+    -- The rows of a partially stored table cannot be sent, so more conversions are proved for it.
+    types constant text[] := array(select unnest(array[c.old_type, c.new_type]) from synapsedb.changed_columns(changes) c
+        where is_partial);
+    time_cast constant text := '::(date|timestamp(tz)?([(][0-6][)])?( with(out)? time zone)?)[[:space:]]*$';
     old_columns text;
 begin
     if exists (select from synapsedb.changed_columns(changes) c where case
         when not c.is_new and c.old_type is null then true
         when c.is_generated then not synapsedb.has_only_immutable_calls(c.expression)
+        when c.is_new and is_partial then c.is_identity or not synapsedb.is_constant_column(c.name, c.expression, source)
         -- A later subcommand can replace the default with which a column was added.
         else c.is_new and (c.is_identity or c.expression is not null or source ~* 'default|generated|using') end)
         or not exists (select from synapsedb.changed_columns(changes) c where c.relation = target)
@@ -132,16 +175,22 @@ begin
                     and btrim(u.expression, E' \n\t') not in (
                         format('%I::%s', c.name, c.new_type), format('"%s"::%s', c.name, c.new_type)))));
     end if;
-    select string_agg(format('%I %s', a.attname, coalesce(c.old_type, format_type(a.atttypid, a.atttypmod))), ', ') into old_columns
+    select string_agg(format('%I %s', a.attname, substr(synapsedb.with_enums_as_text(
+            '::' || coalesce(c.old_type, format_type(a.atttypid, a.atttypmod)), types), 3)), ', ') into old_columns
         from pg_attribute a left join synapsedb.changed_columns(changes) c on (c.relation, c.number) = (a.attrelid, a.attnum)
         where a.attrelid = target and a.attnum > 0 and not a.attisdropped and c.is_new is not true;
     return not exists (select from synapsedb.changed_columns(changes) c
-            where case when c.relation = target and c.old_type <> c.new_type
-                then not synapsedb.probe_immutability(old_columns, format('%I::%s', c.name, c.new_type), role, path, is_partial) end)
+            where case when is_partial and synapsedb.is_utc_cast(c.old_type::regtype, c.new_type::regtype) then false
+                when c.relation = target and c.old_type <> c.new_type then not synapsedb.probe_immutability(old_columns,
+                    synapsedb.with_enums_as_text(format('%I::%s', c.name, c.new_type), types), role, path, is_partial) end)
         and not exists (select from synapsedb.using_clauses(source) u, synapsedb.changed_columns(changes) c
             where case when u.names is null then true
+                when is_partial and synapsedb.is_utc_cast(c.old_type::regtype, c.new_type::regtype)
+                    and btrim(regexp_replace(u.expression, time_cast, '', 'i'), E' \n\t')
+                        in (quote_ident(c.name), format('"%s"', c.name)) then false
                 when c.relation = target and c.name = any (u.names) then synapsedb.has_clock_literal(u.expression)
-                    or synapsedb.probe_immutability(old_columns, format('(%s)::%s', u.expression, c.new_type), role, path, is_partial)
+                    or synapsedb.probe_immutability(old_columns,
+                        synapsedb.with_enums_as_text(format('(%s)::%s', u.expression, c.new_type), types), role, path, is_partial)
                         is not true end);
 end
 $rewrite$;

@@ -43,7 +43,11 @@ begin
         perform synapsedb.run_ddl(ddl ->> 'role', ddl ->> 'search_path', ddl ->> 'query',
             ((ddl -> 'settings') || coalesce(ddl -> 'session', '{}'))::json);
     end loop;
-    if (trial -> 'is_concurrent')::boolean then
+    if trial ->> 'plain_index' is not null then
+        perform set_config('lock_timeout', trial ->> 'lock_timeout', true);
+        perform synapsedb.index_long_rows(names[1]::regclass, relname, columns, definition)
+        from jsonb_to_record(trial -> 'plain_index') i (relname name, columns name[], definition text);
+    elsif (trial -> 'is_concurrent')::boolean then
         perform synapsedb.refuse_placement(t, synapsedb.placement_obstacle(t)), synapsedb.refuse_new_serial(t, rules)
         from cast(names[1] as regclass) t;
     end if;
@@ -107,7 +111,7 @@ end
 $refuse$;
 
 -- Raises the error that the DDL of the transaction causes in any shard of the tables. `concurrent` is the payload of a statement that
--- has not run yet.
+-- has not run yet, or has the arguments of index_long_rows() as `plain_index`.
 create or replace function synapsedb.try_ddl(tables regclass[], concurrent jsonb) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $try$
 declare
@@ -123,10 +127,10 @@ begin
     end if;
     perform synapsedb.require_updated_agents(tables[1]);
     results := synapsedb.await_trial(jsonb_build_object('tables', tables::text[], 'is_concurrent', concurrent is not null,
-        'lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '1min'),
+        'lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '1min'), 'plain_index', concurrent -> 'plain_index',
         'statements', array(select jsonb_build_array(id, payload) from (
             select id, payload from synapsedb.trial_statement where xid = pg_current_xact_id()
-            union all select 0, concurrent::text where concurrent is not null) statements order by id)));
+            union all select 0, concurrent::text where concurrent ? 'query') statements order by id)));
     failed := (select r from jsonb_array_elements(results) r where r ? 'error' order by r #>> '{error, errcode}' limit 1);
     if failed #>> '{error, errcode}' ~ '^2[23]' and (not (failed -> 'is_last')::boolean or synapsedb.may_have_written(tables)) then
         perform synapsedb.refuse_after_writes(tables[1]);
@@ -197,6 +201,67 @@ begin
 end
 $build$;
 
+-- Builds an index of plain columns on a copy of the rows that could be too long for it, and so blocks no writes.
+-- `definition` starts with USING. The caller rolls back.
+create or replace function synapsedb.index_long_rows(target regclass, index name, columns name[], definition text)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $long$
+declare
+    -- Well below the limit of every built-in access method.
+    harmless_bytes constant integer := 1000;
+    copy constant name := (select relname from pg_class where oid = target);
+    c record;
+begin
+    select string_agg(quote_ident(attname), ', ') as names,
+        string_agg(format('%I %s', attname, format_type(atttypid, atttypmod)), ', ') as types,
+        string_agg(format('coalesce(pg_catalog.pg_column_size(%I), 0)', attname), ' + ') as size
+    into c from pg_attribute where attrelid = target and attname = any (columns);
+    execute format('create temporary table %I as select * from synapsedb.call_as($1, $2, $3, $4) as r (%s)', copy, c.types)
+        using synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+            format('select %s from only %s where %s > %s', c.names, target, c.size, harmless_bytes), c.types;
+    execute format('create index %I on pg_temp.%I %s', index, copy, definition);
+end
+$long$;
+
+-- The trial of the other concurrent builds. It runs when the build commits its catalog entry, so an error leaves no index.
+create or replace function synapsedb.try_plain_index() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $plain$
+declare
+    built record;
+begin
+    for built in
+        select relation, relname, pg_get_indexdef(indexrelid) as definition,
+            array(select attname from pg_attribute where attrelid = relation and attnum = any (indkey)) as columns
+        from synapsedb.placement join pg_index i on indrelid = relation join pg_class c on c.oid = indexrelid
+        where nodes <> '{}' and not indisvalid and i.xmin = pg_current_xact_id()::xid
+            and not indisunique and indexprs is null and indpred is null
+            and exists (select from pg_attribute where attrelid = indexrelid and attlen < 0)
+    loop
+        built.definition := substr(built.definition, length(format('CREATE INDEX %I ON %s ', built.relname, built.relation)));
+        perform synapsedb.try_ddl(array[built.relation], jsonb_build_object('plain_index', built));
+    end loop;
+    return null;
+end
+$plain$;
+
+-- REINDEX would make an invalid index valid without a trial. It fires no event trigger before PostgreSQL 17, so guard()
+-- calls this function when the server plans the build. The table's owner cannot see the progress of another role.
+create or replace function synapsedb.check_reindex(target regclass) returns void language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $check$
+declare
+    invalid regclass;
+begin
+    perform pg_stat_clear_snapshot();
+    select indexrelid into invalid from pg_index join pg_class c on c.oid = indexrelid, pg_stat_progress_create_index
+    where indrelid = target and not indisvalid and pid = pg_backend_pid()
+        and (command = 'REINDEX' or command = 'REINDEX CONCURRENTLY' and relname !~ '_cc(new|old)[0-9]*$');
+    if found then
+        raise exception 'cannot reindex partially stored table % while it has an invalid index', target
+            using errcode = 'feature_not_supported', detail = format('Index %s was not checked in all shards.', invalid),
+            hint = 'Drop the invalid indexes of the table, and create them again.';
+    end if;
+end
+$check$;
+
 -- From the trial until they have built the index, the replicas would vote for rows that violate it. Its own node therefore writes
 -- no other shards while the statement runs.
 create or replace function synapsedb.check_index_builds(target regclass) returns void language plpgsql
@@ -225,7 +290,8 @@ begin
 end
 $check$;
 
-revoke all on function synapsedb.run_trial(jsonb), synapsedb.await_trial(jsonb), synapsedb.try_ddl(regclass[], jsonb) from public;
+revoke all on function synapsedb.run_trial(jsonb), synapsedb.await_trial(jsonb), synapsedb.try_ddl(regclass[], jsonb),
+    synapsedb.index_long_rows(regclass, name, name[], text), synapsedb.try_plain_index() from public;
 
 do $trigger$
 begin
@@ -234,6 +300,12 @@ begin
         create event trigger synapsedb_index_build on ddl_command_start when tag in ('CREATE INDEX')
             execute function synapsedb.start_index_build();
         alter event trigger synapsedb_index_build enable always;
+    end if;
+    if not exists (select from pg_catalog.pg_trigger
+        where tgrelid = 'synapsedb.index_build'::pg_catalog.regclass and tgname = 'try_plain_index')
+    then
+        create constraint trigger try_plain_index after insert on synapsedb.index_build initially deferred
+            for each row execute function synapsedb.try_plain_index();
     end if;
 end
 $trigger$;

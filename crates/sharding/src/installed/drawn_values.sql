@@ -43,8 +43,9 @@ create or replace function synapsedb.is_in_run(run synapsedb.sequence, used bigi
     return coalesce(used between symmetric (run).low - pg_catalog.sign((run).increment::numeric) and (run).high, true);
 
 -- Returns whether no node can have inserted a value that this session has drawn, and advances the mark if so.
-create or replace function synapsedb.accept_drawn(sequence oid, value bigint, out is_new boolean) language plpgsql
-set search_path = pg_catalog, pg_temp as $accept$
+drop function if exists synapsedb.accept_drawn(oid, bigint);
+create or replace function synapsedb.accept_drawn(sequence oid, value bigint, is_repeated boolean, out is_new boolean)
+language plpgsql set search_path = pg_catalog, pg_temp as $accept$
 declare
     mark constant regclass := synapsedb.mark_of(sequence);
     -- Two tables can share a value.
@@ -61,7 +62,10 @@ begin
     used := synapsedb.used_value(sequence);
     is_new := mark is not null and synapsedb.is_in_run(run, used)
         and ((run.trusted_from::numeric - value) * step > 0 or (value::numeric - run.high) * step > 0) is not true;
-    if (marked - used) * step > 0 or marked = value and not is_own then
+    if is_repeated or (marked - used) * step > 0 or marked = value and not is_own
+        -- No other session has a later value while this session's cache is the latest.
+        or (marked - value) * step > 0 and (used::numeric - value) / step < (pg_sequence_parameters(sequence)).cache_size
+    then
         is_new := false;
         marked := setval(mark, synapsedb.closed_mark(step));
     elsif is_new and (marked is null or (value - marked) * step > 0) then
@@ -80,12 +84,20 @@ declare
     setting constant text := format('synapsedb.drawn_%s_%s', target::oid, sequence);
     -- A restarted mark has a new file.
     use constant text := value::text || concat(' ', pg_relation_filenode(synapsedb.mark_of(sequence)));
+    is_repeated constant boolean := use = current_setting(setting, true);
+    reads constant text := 'synapsedb.sequence_reads_' || sequence;
 begin
-    if not synapsedb.is_drawn(sequence, value) or use = current_setting(setting, true) then
+    -- A sequence that was set back can return the session's previous value. A repeated value is therefore known to be
+    -- explicit only if the transaction has not read the sequence since its previous row.
+    if not synapsedb.is_drawn(sequence, value)
+        or is_repeated and current_setting(reads, true) = pg_stat_get_xact_blocks_fetched(sequence)::text
+    then
         raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
             using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
             hint = 'Use the default of the column, or add the shard key to the constraint.';
-    elsif value is not null and not synapsedb.accept_drawn(sequence, value) then
+    elsif value is not null and not synapsedb.accept_drawn(sequence, value, is_repeated) then
+        -- A retry must draw again, and not from the session's cache. The rollback does not revert this.
+        discard sequences;
         -- The agent checks the sequences after a transaction has taken an ID.
         perform pg_current_xact_id();
         raise exception 'the value % of sequence % might already exist in table %', value, sequence::regclass, target
@@ -93,7 +105,8 @@ begin
             detail = 'The table is partially stored, and the sequence was set back or has left the range of this node.',
             hint = 'Retry the transaction. The agent moves the sequence to unused values.';
     end if;
-    perform set_config(setting, use, false), set_config('synapsedb.drawn_' || sequence, value::text, true);
+    perform set_config(setting, use, false), set_config('synapsedb.drawn_' || sequence, value::text, true),
+        set_config(reads, pg_stat_get_xact_blocks_fetched(sequence)::text, true);
 end
 $drawn$;
 
@@ -211,6 +224,6 @@ begin
 end
 $maintain$;
 
-revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint), synapsedb.guard_sequences(regclass),
-    synapsedb.restart_marks(regclass), synapsedb.misplaced_run(oid), synapsedb.leave_run(synapsedb.sequence),
-    synapsedb.maintain_marks() from public;
+revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint, boolean),
+    synapsedb.guard_sequences(regclass), synapsedb.restart_marks(regclass), synapsedb.misplaced_run(oid),
+    synapsedb.leave_run(synapsedb.sequence), synapsedb.maintain_marks() from public;

@@ -110,6 +110,15 @@ begin
 end
 $code$;
 
+-- A session keeps the plans of a trigger function when the type of a column changes, so the types are part of its code.
+create or replace function synapsedb.row_trigger_function(target regclass, code text) returns regproc language plpgsql strict
+set search_path = pg_catalog, pg_temp as $function$
+begin
+    return synapsedb.shard_trigger_function(format('%s -- types %s', code, array(select atttypid from pg_attribute
+        where attrelid = target and attnum > 0 and strpos(code, '.' || quote_ident(attname)) > 0 order by attnum)));
+end
+$function$;
+
 -- Validates a table after DDL, and updates the triggers that partially stored tables require on it.
 create or replace function synapsedb.refresh_placement(target regclass) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $refresh$
@@ -136,8 +145,8 @@ begin
     perform synapsedb.guard_sequences(target);
     -- Triggers fire in the order of their names: the first before those of foreign keys, and the second after those of users.
     perform synapsedb.put_internal_trigger(target, '!synapsedb_placement',
-        synapsedb.shard_trigger_function(nullif(concat(written, related), '')), 29);
-    perform synapsedb.put_internal_trigger(target, '~synapsedb_placement', synapsedb.shard_trigger_function(nullif(concat(
+        synapsedb.row_trigger_function(target, nullif(concat(written, related), '')), 29);
+    perform synapsedb.put_internal_trigger(target, '~synapsedb_placement', synapsedb.row_trigger_function(target, nullif(concat(
         'if tg_op <> ''DELETE'' then ' || serial || ' end if; ',
         'if current_setting(''synapsedb.ticket'', true) <> '''' then '
             || nullif(concat(synapsedb.borrowing_code(target, true, false), related), '') || ' end if; '), '')
@@ -147,4 +156,5 @@ begin
 end
 $refresh$;
 
-revoke all on function synapsedb.check_serial_keys(regclass), synapsedb.refresh_placement(regclass) from public;
+revoke all on function synapsedb.check_serial_keys(regclass), synapsedb.refresh_placement(regclass),
+    synapsedb.row_trigger_function(regclass, text) from public;

@@ -8,6 +8,9 @@ declare
     permit constant jsonb := nullif(current_setting('synapsedb.permit', true), '');
     stack text;
 begin
+    if strpos(lower(left(current_query(), 500) collate "C"), 'reindex') > 0 then
+        perform synapsedb.check_reindex(target);
+    end if;
     if permit is null and current_setting('synapsedb.endpoint', true) is distinct from 'on' then
         return true;
     end if;

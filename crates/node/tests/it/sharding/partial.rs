@@ -81,6 +81,17 @@ async fn assert_stored(cluster: &Cluster, table: &str, replicas: usize) {
     cluster.all_show(problems, &[]).await;
 }
 
+/// Checks the foreign key of the fully stored table `child`, which has the keys below `next`. `parent` has 1 to 50.
+async fn assert_references(cluster: &Cluster, parent: &str, next: i32) {
+    let session = cluster.write_endpoint().session().await;
+    retry(&session, &format!("insert into child select generate_series({next}, 50)")).await;
+    let deletions = (next - 4..next + 4).map(|k| format!("delete from {parent} where k = {k}"));
+    for sql in deletions.chain(["insert into child values (999)".to_owned()]) {
+        super::assert_refused(&session, &sql, "violates foreign key").await;
+    }
+    cluster.all_show("select count(*) from child", &["50"]).await;
+}
+
 /// The entries of a script. Indented lines continue an entry.
 fn entries(script: &str) -> Vec<String> {
     script

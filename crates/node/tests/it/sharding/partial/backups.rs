@@ -2,7 +2,7 @@
 
 use synapsedb_dev::{Cluster, HttpPort, eventually};
 
-use super::{assert_stored, await_owners, await_placement, distribute};
+use super::{assert_references, assert_stored, await_owners, await_placement, distribute};
 use crate::NOTICED;
 use crate::sharding::faults::command;
 use crate::sharding::{Sharded, retry};
@@ -21,9 +21,12 @@ const SETUP: &str = "create type mood as enum ('calm');
     create table late (k int primary key, v int);
     insert into early (k, v, note) select g, g, e'a\\n\"\\\\é' from generate_series(1, 1200) g;
     insert into late select g, g from generate_series(1, 200) g;
+    create table child (k int primary key references labeled);
+    insert into child select generate_series(1, 20);
     select synapsedb.distribute('early', 'k')";
 const ROWS: &str = "select t::text from renamed t union all select t::text from late t
-    union all select t::text from converted t union all select t::text from labeled t order by 1";
+    union all select t::text from converted t union all select t::text from labeled t
+    union all select t::text from child t order by 1";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_has_every_shard_as_of_its_target() {
@@ -39,6 +42,7 @@ async fn a_restore_has_every_shard_as_of_its_target() {
     }
     for sql in [
         "delete from early where v > 1100",
+        "insert into child select generate_series(21, 35)",
         "alter table early add added int default 5",
         "alter table early rename v to w",
         "alter table early rename to renamed",
@@ -64,6 +68,7 @@ async fn a_restore_has_every_shard_as_of_its_target() {
     retry(&sharded.session().await, relaxed).await;
     await_placement(cluster, 3, 2).await;
     assert_stored(cluster, "renamed", 2).await;
+    assert_references(cluster, "labeled", 36).await;
     recovers_unapplied_changes(cluster).await;
     keeps_the_last_copy(cluster).await;
 }

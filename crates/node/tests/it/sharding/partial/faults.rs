@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use synapsedb_dev::Cluster;
 use synapsedb_dev::warehouses::{self, Clients};
 
-use super::{assert_stored, await_owners, await_placement, distribute};
+use super::{assert_references, assert_stored, await_owners, await_placement, distribute};
 use crate::sharding::faults::{check_outcomes, command, progress};
 use crate::sharding::{Sharded, retry};
 
@@ -57,6 +57,8 @@ async fn observe(cluster: &Cluster, clients: &Clients) {
 async fn a_transaction_on_shards_with_different_replicas_survives_whole_or_not_at_all() {
     let setup = "create table t (k int primary key, v int, pad text default repeat('x', 9));
         insert into t select generate_series(1, 99), 0;
+        create table child (k int primary key references t);
+        insert into child select generate_series(1, 35);
         select synapsedb.distribute('t', 'k')";
     let sharded = Sharded::start(setup).await;
     let (cluster, session, number) = (&sharded.cluster, sharded.session().await, sharded.nodes[1]);
@@ -101,5 +103,6 @@ async fn a_transaction_on_shards_with_different_replicas_survives_whole_or_not_a
     await_owners(cluster, 3).await;
     await_placement(cluster, 3, 2).await;
     assert_eq!(retry(&sharded.session().await, "select sum(v) from t").await, ["148"]);
+    assert_references(cluster, "t", 36).await;
     assert_stored(cluster, "t", 2).await;
 }

@@ -27,7 +27,7 @@ const VIOLATIONS: [&str; 3] = [
     "insert into lone (k) values ($K)",
 ];
 /// Requests, and a part of their error messages.
-const REFUSALS: [(&str, &str); 11] = [
+const REFUSALS: [(&str, &str); 13] = [
     ("create unique index concurrently on item (big)", "does not include the key"),
     ("create unique index concurrently on lone (number)", "does not include the key"),
     ("alter table lone add unique (number)", "does not include the key"),
@@ -35,6 +35,8 @@ const REFUSALS: [(&str, &str); 11] = [
     ("alter table lone alter k type text", "could change the values of key"),
     ("alter table item add u uuid default gen_random_uuid()", "not immutable"),
     ("alter table item alter n type bigint using same(n)", "not immutable"),
+    ("alter table item add t date default current_date, alter n type bigint", "not immutable"),
+    ("alter table item add r float8 default random(), alter r set default 0", "not immutable"),
     ("alter table item add check (m > 0) not valid", "although it is NOT VALID"),
     ("alter domain amount add check (value < 100) not valid", "although it is NOT VALID"),
     ("truncate kind; alter table lone add foreign key (id) references kind", "after writes"),
@@ -86,6 +88,7 @@ async fn migrations_have_the_results_and_errors_of_a_single_server() {
     a_validation_blocks_the_writers_of_the_child(&sharded).await;
     a_violation_after_the_trial_never_commits(&sharded, &key).await;
     a_child_and_the_deletion_of_its_parent_conflict(&sharded, &key).await;
+    an_invalid_index_cannot_be_rebuilt(&sharded).await;
     cluster.all_show("select indexrelid::regclass from pg_index where not indisvalid", &[]).await;
     command(cluster, &["schema", "diff"]).await;
     assert_stored(cluster, "item", 2).await;
@@ -171,6 +174,24 @@ async fn a_violation_after_the_trial_never_commits(sharded: &Sharded, key: &str)
     };
     tokio::join!(retry(&ddl, "create unique index concurrently on part (k, abs(id))"), write);
     assert_eq!(attempt(&writer, &duplicate).await.unwrap_err().0, "23505");
+}
+
+async fn an_invalid_index_cannot_be_rebuilt(sharded: &Sharded) {
+    let (ddl, primary) = (sharded.session().await, sharded.cluster.node(sharded.nodes[0]));
+    let reader = primary.session().await;
+    retry(&reader, "begin isolation level repeatable read; select").await;
+    let cancel = "select pg_cancel_backend(pid) from pg_stat_progress_create_index
+        where phase = 'waiting for old snapshots'";
+    tokio::join!(
+        assert_refused(&ddl, "create index concurrently failed on lone (k)", "canceling statement"),
+        eventually("the build is canceled", NOTICED, async || primary.shows(cancel, &["t"]).await)
+    );
+    retry(&reader, "rollback").await;
+    for target in ["index failed", "table lone", "index concurrently failed"] {
+        assert_refused(&ddl, &format!("reindex {target}"), "while it has an invalid index").await;
+    }
+    retry(&ddl, "drop index failed, failed_ccnew").await;
+    retry(&ddl, "reindex table concurrently lone").await;
 }
 
 async fn a_child_and_the_deletion_of_its_parent_conflict(sharded: &Sharded, key: &str) {
