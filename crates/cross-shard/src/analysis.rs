@@ -48,6 +48,8 @@ pub struct Analysis {
     pub(crate) is_export: bool,
     /// Whether it comes from [`Self::resolve`].
     pub(crate) is_resolved: bool,
+    /// See [`Schema::is_guarded`].
+    pub(crate) is_guarded: bool,
     /// For each table, the shards that scans without a reference may need.
     pub(crate) hidden: BTreeMap<String, ShardSet>,
     /// Whether it must not be compared with the router's catalog, because the server has resolved it.
@@ -135,7 +137,8 @@ impl Analysis {
         }
         if *has_upsert || local.is_some() {
             let is_direct = local.is_none() && !self.references.is_opaque && self.views.is_empty();
-            needs.upserts.extend(tables.iter().map(|reference| reference.name.clone()));
+            let upserted = tables.iter().filter(|it| it.access == Access::Upsert);
+            needs.upserts.extend(upserted.map(|reference| reference.name.clone()));
             needs.upserts.extend((!is_direct).then(String::new));
         }
         if self.is_only_planned {
@@ -238,6 +241,7 @@ impl Analysis {
         Ok(Self {
             encoding,
             is_query: true,
+            is_guarded: known.schema.is_guarded,
             ..Self::expand(known, &encoding.decode(statement)?, Access::Read, 0)?
         })
     }

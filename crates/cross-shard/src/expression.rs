@@ -20,6 +20,14 @@ const TYPES: &str = "bool date float4 float8 int2 int4 int8 numeric timestamp ti
 /// Input whose value depends on the start of the transaction.
 const RELATIVE_TIMES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
+/// A condition that other nodes can evaluate for the rows `t` of a table.
+#[derive(Debug)]
+pub(crate) struct Filter {
+    pub(crate) sql: String,
+    /// See [`may_fail`].
+    pub(crate) may_fail: bool,
+}
+
 /// Prints the nodes that only the caller understands, such as columns. It is asked first.
 pub(crate) type Hook<'a> = dyn Fn(&Value) -> Option<String> + 'a;
 

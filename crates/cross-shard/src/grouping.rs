@@ -78,8 +78,14 @@ impl<'a> Grouping<'a> {
             (self.table.columns.iter().any(is_needed) && (self.is_only_item || !is_bare))
                 .then(|| self.table.columns.iter().map(print).collect::<Vec<_>>().join(", "))
         } else {
-            (is_bare && name == self.alias && !grouped.contains(&name))
-                .then(|| any(quote::ident(name), self.alias))
+            // Elsewhere, `t.*` can stand for a list of columns.
+            let is_argument = || {
+                tree::find(self.query, "FuncCall").iter().any(|it| list(&it["args"]).contains(used))
+            };
+            let is_row =
+                if is_bare { name == self.alias } else { name.is_empty() && is_argument() };
+            let sql = quote::ident(self.alias) + if is_bare { "" } else { ".*" };
+            (is_row && !grouped.contains(&name)).then(|| any(sql, self.alias))
         }
     }
 

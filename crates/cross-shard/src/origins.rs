@@ -7,7 +7,7 @@ use synapsedb_core::shard::schema::Table;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
-use crate::expression::{self, print};
+use crate::expression::{self, Filter, print};
 use crate::scope::{Condition, Scope};
 
 /// Ends the recursion through an invalid WITH RECURSIVE.
@@ -43,6 +43,8 @@ struct Link<'a> {
     column: &'a str,
     source: &'a Value,
     origin: Origin<'a>,
+    /// The cast of that column, which it calls `c`.
+    cast: Option<String>,
 }
 
 #[derive(Clone, Copy)]
@@ -58,7 +60,7 @@ impl<'a> Tracer<'a> {
 
     /// The conditions that joins with constants impose on the rows `t` of an item, and the location of the relation
     /// whose rows provide its primary key or its `ctid`, if any.
-    pub(crate) fn joins(self, scope: &Scope<'a>, place: usize) -> (Vec<String>, Option<usize>) {
+    pub(crate) fn joins(self, scope: &Scope<'a>, place: usize) -> (Vec<Filter>, Option<usize>) {
         let Some(table) = scope.items[place].table else { return (Vec::new(), None) };
         let links: Vec<_> = scope.items[place]
             .conditions
@@ -66,7 +68,7 @@ impl<'a> Tracer<'a> {
             .flat_map(|it| self.links(scope, place, it))
             .collect();
         let (mut filters, mut selected_by) = (Vec::new(), None);
-        for Link { column, source, origin } in &links {
+        for Link { column, source, origin, cast } in &links {
             let provides = |name: &str| {
                 links.iter().any(|link| {
                     std::ptr::eq(link.source, *source)
@@ -76,7 +78,14 @@ impl<'a> Tracer<'a> {
             };
             match origin {
                 Origin::Constants(query) if *column != "ctid" => {
-                    filters.push(format!("t.{} in ({query})", quote::ident(column)));
+                    let converted =
+                        cast.as_ref().map(|cast| format!("select {cast} from ({query}) v (c)"));
+                    let sql = format!(
+                        "t.{} in ({})",
+                        quote::ident(column),
+                        converted.as_ref().unwrap_or(query)
+                    );
+                    filters.push(Filter { sql, may_fail: cast.is_some() });
                 }
                 Origin::Column(location, _)
                     if provides("ctid") || table.primary_key().all(provides) =>
@@ -137,6 +146,7 @@ impl<'a> Tracer<'a> {
                 column,
                 source: other.fields,
                 origin,
+                cast: None,
             }));
         } else if let Some((left, source)) = compared_subquery(condition.node) {
             let columns = fields(left, "RowExpr")
@@ -146,6 +156,7 @@ impl<'a> Tracer<'a> {
                     column: own(node)?,
                     source,
                     origin: self.query(source, Wanted::Position(at), "")?,
+                    cast: None,
                 })
             };
             return columns.iter().enumerate().filter_map(link).collect();
@@ -154,14 +165,22 @@ impl<'a> Tracer<'a> {
             return Vec::new();
         };
         let link = |(one, other): (&'a Value, &'a Value)| {
+            let (cast, other) = match fields(other, "TypeCast") {
+                Some(cast) => (
+                    Some(print(other, &|it| fields(it, "ColumnRef").map(|_| "c".to_owned()))?),
+                    &cast["arg"],
+                ),
+                None => (None, other),
+            };
             let (column, (alias, name)) = (own(one)?, scope.qualified_name(other)?);
             let mut items =
                 scope.items[condition.visible.clone()].iter().filter(|item| !item.alias.is_empty());
             items.find_map(|item| {
                 let origin = self.item(item.kind, item.fields, Wanted::Name(name))?;
-                alias
-                    .map_or(matches!(origin, Origin::Constants(_)), |alias| alias == item.alias)
-                    .then_some(Link { column, source: item.fields, origin })
+                let is_constant = matches!(origin, Origin::Constants(_));
+                (alias.map_or(is_constant, |alias| alias == item.alias)
+                    && (is_constant || cast.is_none()))
+                .then(|| Link { column, source: item.fields, origin, cast: cast.clone() })
             })
         };
         [(left, right), (right, left)].into_iter().filter_map(link).collect()
@@ -177,7 +196,8 @@ impl<'a> Tracer<'a> {
             ("RangeVar", Wanted::Name(name)) => Some(Origin::Column(tree::location(item), name)),
             ("RangeSubselect", wanted) => self.query(&item["subquery"], wanted, ""),
             ("RangeFunction", wanted)
-                if lacks(item, &["ordinality", "is_rowsfrom", "coldeflist"]) =>
+                if lacks(item, &["is_rowsfrom", "coldeflist"])
+                    && (lacks(item, &["ordinality"]) || matches!(wanted, Wanted::Position(0))) =>
             {
                 let call = generator(list(list(&item["functions"]).first()?).first()?)?;
                 Some(Origin::Constants(match wanted {

@@ -19,6 +19,8 @@ use crate::{expression, scope};
 pub(crate) struct Selection {
     pub(crate) shards: ShardSet,
     pub(crate) condition: String,
+    /// The condition without the parts that [can fail](expression::may_fail).
+    pub(crate) fallback: String,
     /// An ORDER BY clause, which can be empty, and how many rows are needed in that order.
     pub(crate) first: Option<(String, i64)>,
 }
@@ -62,6 +64,11 @@ struct Printer<'a> {
 }
 
 impl Selection {
+    /// All rows of the shards, or none.
+    pub(crate) fn constant(shards: ShardSet, value: bool) -> Self {
+        Self { shards, condition: value.to_string(), fallback: value.to_string(), first: None }
+    }
+
     pub(crate) fn union<'a>(parts: impl Iterator<Item = &'a Self>, keeps_limits: bool) -> Self {
         let parts: Vec<_> = parts.collect();
         if let [only] = parts[..] {
@@ -74,7 +81,12 @@ impl Selection {
             ),
             _ => format!(" or {condition}"),
         };
+        let fallback = |part: &&Self| match part.fallback == part.condition {
+            true => condition(part),
+            false => format!(" or {}", part.fallback),
+        };
         Self {
+            fallback: format!("(false{})", String::from_iter(parts.iter().map(fallback))),
             shards: parts.iter().fold(ShardSet::default(), |all, part| all.with(part.shards)),
             condition: format!("(false{})", String::from_iter(parts.into_iter().map(condition))),
             first: None,
@@ -118,19 +130,22 @@ impl<'a> Reader<'a> {
         let printer = Printer { reader: self, table, alias };
         let (mut shards, mut condition, mut first) =
             (ShardSet::ALL, "true".to_owned(), context.first);
-        let mut is_complete = true;
+        let (mut fallback, mut is_complete) = (condition.clone(), true);
         for conjunct in node["Filter"].as_str().map(conjuncts).unwrap_or_default() {
             let node = parse("where", conjunct, "where_clause");
             match printer.print(&node).filter(|_| is_complete || !expression::may_fail(&node)) {
                 Some(sql) => {
                     condition = condition + " and " + &sql;
+                    if !expression::may_fail(&node) {
+                        fallback = fallback + " and " + &sql;
+                    }
                     shards = shards.within(printer.shards(&node).unwrap_or(ShardSet::ALL));
                 }
                 None => (first, is_complete) = (None, false),
             }
         }
         let first = first.and_then(|(keys, count)| Some((printer.order(keys)?, count)));
-        let rows = Selection { shards, condition, first };
+        let rows = Selection { shards, condition, fallback, first };
         Some(Scan { table, rows, is_target: alias == context.target, is_locked: context.is_locked })
     }
 }

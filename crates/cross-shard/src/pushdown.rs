@@ -36,6 +36,8 @@ struct Part {
 
 struct Splitter<'a> {
     scope: Scope<'a>,
+    /// Whether the catalog reports the types of columns.
+    has_types: bool,
     parts: RefCell<Vec<Part>>,
     /// The name and the expression of each result column.
     outputs: Vec<(String, Value)>,
@@ -57,7 +59,8 @@ impl Pushdown {
         let outputs =
             list(&select["target_list"]).iter().map(|target| outputs(&scope, open(target).1));
         let outputs = outputs.collect::<Option<Vec<_>>>()?.concat();
-        Splitter { scope, parts: RefCell::default(), outputs }.split(select)
+        Splitter { scope, has_types: schema.is_guarded, parts: RefCell::default(), outputs }
+            .split(select)
     }
 
     /// The whole query. The `original` is never executed, but determines the errors and the types of the parameters.
@@ -243,7 +246,7 @@ impl Splitter<'_> {
                 "synapsedb.cast_like(sum({0}), (array_agg({0}))[1])",
                 part("sum", &argument)
             ),
-            "avg" => {
+            "avg" if !list(&call["args"]).iter().any(|it| self.has_extension_type(it)) => {
                 // avg() adds `real` as `double precision`. The product provides that type, and is never computed.
                 let widened = format!("case when true then {argument} else {argument} * 1 end");
                 format!("(sum({}) / sum({}))", part("sum", &widened), part("count", &argument))
@@ -253,6 +256,13 @@ impl Splitter<'_> {
             }
             _ => return None,
         })
+    }
+
+    /// Whether it is a column of a type such as `vector`, which may lack the operators that combine averages.
+    fn has_extension_type(&self, node: &Value) -> bool {
+        let column = self.scope.column(node, self.scope.all());
+        let column = column.and_then(|(place, name)| self.scope.items[place].table?.column(name));
+        self.has_types && column.is_some_and(|it| it.r#type.is_none())
     }
 
     /// Adds a column to the branch, and returns its name in the combining query.

@@ -11,6 +11,7 @@ use synapsedb_core::shard::schema::{Need, Table, Use};
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
+use crate::expression::Filter;
 use crate::grouping::Grouping;
 use crate::names::{Names, is_cte};
 use crate::origins::{self, Conflicts, Tracer};
@@ -59,17 +60,17 @@ pub(crate) struct Reference {
     pub(crate) is_fixed: bool,
     pub(crate) keys: Option<Vec<Key>>,
     /// See [`Scope::filters`].
-    pub(crate) filters: Vec<String>,
+    pub(crate) filters: Vec<Filter>,
     /// See [`Tracer::joins`], also for the next field.
-    pub(crate) joins: Vec<String>,
+    pub(crate) joins: Vec<Filter>,
     pub(crate) selected_by: Option<usize>,
     pub(crate) conflicts: Option<Conflicts>,
     /// The rows that the plan needs.
     pub(crate) planned: Option<Selection>,
     /// The columns that a `COPY` of the table returns.
     pub(crate) copied: Option<String>,
-    /// See [`Grouping::edits`].
-    pub(crate) grouped: Vec<Edit>,
+    /// See [`Grouping::edits`] and [`Scope::deferred_filters`].
+    pub(crate) edits: Vec<Edit>,
     pub(crate) system_columns: Vec<SystemColumn>,
 }
 
@@ -227,7 +228,6 @@ impl Finder<'_> {
             scope.restrict_target(&query["join_condition"]);
         }
         let inserts = actions().any(|it| it["command_type"] == CmdType::CmdInsert as i32);
-        self.found.has_upsert |= inserts;
         self.found.writes_anywhere |=
             inserts && (self.known.is_partial(target) || self.known.view(target).is_some());
         for (place, item) in scope.items.iter().enumerate() {
@@ -271,12 +271,13 @@ impl Finder<'_> {
             (reference.joins, reference.selected_by) = Tracer::new(statement).joins(scope, place);
             // The cursor has borrowed the row.
             if place == 0 && open(&query["where_clause"]).0 == "CurrentOfExpr" {
-                reference.joins.push("false".to_owned());
+                reference.joins.push(Filter { sql: "false".to_owned(), may_fail: false });
             }
             let is_only_item = scope.items.len() == 1;
             let grouping =
                 Grouping { query, table, alias, is_only_item, aggregates: &schema.aggregates };
-            reference.grouped = grouping.edits(tokens).unwrap_or_default();
+            reference.edits = grouping.edits(tokens).unwrap_or_default();
+            reference.edits.extend(scope.deferred_filters(place, tokens));
         }
         Ok(())
     }

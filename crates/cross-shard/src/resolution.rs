@@ -145,8 +145,7 @@ fn ignore_renamed_filters(references: &[&mut Reference], scans: &mut [Scan<'_>],
     let named = references.iter().filter(|it| it.access < Access::Insert).count();
     if references.iter().any(|it| it.renames_columns) || is_opaque && own.len() > named {
         for scan in own {
-            scan.rows =
-                Selection { shards: ShardSet::ALL, condition: "true".to_owned(), first: None };
+            scan.rows = Selection::constant(ShardSet::ALL, true);
         }
     }
 }
@@ -199,8 +198,7 @@ fn follow_subquery(target: &mut Reference, source: &mut Reference) {
         && target.selected_by == Some(source.location)
         && !(target.is_in_view || source.is_in_view)
     {
-        target.planned =
-            Some(Selection { shards: rows.shards, condition: "false".to_owned(), first: None });
+        target.planned = Some(Selection::constant(rows.shards, false));
         source.access = source.access.max(Access::Change);
     }
 }

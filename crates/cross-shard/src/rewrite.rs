@@ -80,12 +80,13 @@ impl<'a> Execution<'a> {
                 continue;
             }
             if let Some(conflicts) = self.conflicts(reference) {
-                let (table, conflicts) =
-                    (quote::literal(&reference.sql), local(&renumber(&conflicts, used)));
+                let [conflicts] = renumber([conflicts], used);
+                let (table, conflicts) = (quote::literal(&reference.sql), local(&conflicts));
                 sql += &format!(", synapsedb.borrow_conflicts({table}, '{shards}', {conflicts})");
                 continue;
             }
-            let condition = renumber(&self.condition(reference), used);
+            let [condition, fallback] = renumber(self.conditions(reference), used);
+            let fallback = self.fallback_argument(&condition, &fallback);
             if expression::parameters(&condition).next().is_some() {
                 // This gives the parameters their types.
                 sql += &format!(
@@ -111,7 +112,7 @@ impl<'a> Execution<'a> {
                     )
                 }
                 None => format!(
-                    ", synapsedb.borrow({arguments}, pg_catalog.current_setting('search_path'))"
+                    ", synapsedb.borrow({arguments}, pg_catalog.current_setting('search_path'){fallback})"
                 ),
             };
         }
@@ -145,7 +146,7 @@ impl<'a> Execution<'a> {
                 None => continue,
             };
             edits.push(replace(&tokens, reference, source));
-            edits.extend(reference.grouped.iter().cloned());
+            edits.extend(reference.edits.iter().cloned());
             for (_, location) in
                 part.qualified_columns.iter().filter(|(table, _)| *table == reference.name)
             {
@@ -169,7 +170,7 @@ impl<'a> Execution<'a> {
     fn pushdown(&self, part: &'a Analysis) -> Option<&'a Pushdown> {
         let is_restricted = |it: &Reference| {
             let conditions = |sql: &str| sql.matches(" and ").count();
-            let own: usize = it.filters.iter().map(|sql| 1 + conditions(sql)).sum();
+            let own: usize = it.filters.iter().map(|filter| 1 + conditions(&filter.sql)).sum();
             it.is_in_view
                 && it.planned.as_ref().is_some_and(|rows| conditions(&rows.condition) > own)
         };
@@ -212,13 +213,25 @@ impl<'a> Execution<'a> {
 
     /// What replaces a table in a FROM clause.
     fn scan(&self, reference: &Reference, ticket: &str) -> String {
-        let (mut condition, shards) = (self.condition(reference), self.shards(reference));
+        let ([mut condition, fallback], shards) =
+            (self.conditions(reference), self.shards(reference));
+        let fallback = self.fallback_argument(&condition, &fallback);
         let example = match &reference.planned {
             Some(rows) => {
                 condition.extend(
                     rows.first.iter().map(|(order, count)| format!("{order} limit {count}")),
                 );
-                format!("null::{}", reference.qualified())
+                let null = format!("null::{}", reference.qualified());
+                let joins = reference.joins.iter().filter(|it| {
+                    expression::parameters(&it.sql).next().is_some() && self.is_typed(&it.sql)
+                });
+                match expression::clause("and", joins.map(|it| local(&it.sql)), " and ") {
+                    joins if joins.is_empty() => null,
+                    // This gives the parameters their types, without a scan that the guard would reject.
+                    joins => {
+                        format!("(select {null} from (select ({null}).*) t where false{joins})")
+                    }
+                }
             }
             // It returns no row, and gives the table and the parameters their types.
             None => format!(
@@ -227,17 +240,26 @@ impl<'a> Execution<'a> {
                 local(&condition)
             ),
         };
-        format!("synapsedb.scan_shards({example}, '{ticket}', '{shards}', {})", remote(&condition))
+        format!(
+            "synapsedb.scan_shards({example}, '{ticket}', '{shards}', {}{fallback})",
+            remote(&condition)
+        )
+    }
+
+    /// The optional last argument of `synapsedb.scan_shards()` and `synapsedb.borrow()`, with its comma.
+    fn fallback_argument(&self, condition: &str, fallback: &str) -> String {
+        if self.analysis.is_guarded && fallback != condition {
+            format!(", {}", remote(fallback))
+        } else {
+            String::new()
+        }
     }
 
     /// Whether the parameters of an expression have the same types as in the statement.
-    fn is_typed(&self, reference: &Reference, sql: &str) -> bool {
-        let is_inferred = reference.access != Access::Read || reference.planned.is_none();
+    fn is_typed(&self, sql: &str) -> bool {
         expression::parameters(sql).all(|number| {
             let parameter = self.parameters.get(number.wrapping_sub(1));
-            parameter.is_some_and(|it| {
-                it.r#type != 0 || is_inferred && self.analysis.has_one_type(number)
-            })
+            parameter.is_some_and(|it| it.r#type != 0 || self.analysis.has_one_type(number))
         })
     }
 
@@ -247,34 +269,38 @@ impl<'a> Execution<'a> {
             .key_values(reference)
             .map(|(name, values)| (name.to_owned(), format!("array[{values}]")));
         let index = |columns: &IndexValues| {
-            let known =
-                key.iter().chain(columns.iter().filter(|(_, sql)| self.is_typed(reference, sql)));
+            let known = key.iter().chain(columns.iter().filter(|(_, sql)| self.is_typed(sql)));
             let members = known
                 .map(|(name, sql)| format!("{}, synapsedb.canonical({sql})", quote::literal(name)));
             format!("pg_catalog.jsonb_build_object({})", Vec::from_iter(members).join(", "))
         };
         let Conflicts { arbiters, others } = reference.conflicts.as_ref()?;
-        let others =
-            others.iter().filter(|it| it.iter().all(|(_, sql)| self.is_typed(reference, sql)));
+        let others = others.iter().filter(|it| it.iter().all(|(_, sql)| self.is_typed(sql)));
         Some(format!(
             "array[{}]",
             Vec::from_iter(arbiters.iter().chain(others).map(index)).join(", ")
         ))
     }
 
-    fn condition(&self, reference: &Reference) -> String {
+    /// The condition for the rows of a reference, and the same without the parts that can fail.
+    fn conditions(&self, reference: &Reference) -> [String; 2] {
         // A key can come from a join or an enclosing query, and is then in no other condition.
         let key = self
             .key_values(reference)
             .map(|(name, values)| format!("t.{} in ({values})", quote::ident(name)));
-        let planned = reference.planned.as_ref().map_or("true", |rows| &rows.condition);
+        let planned = reference.planned.as_ref();
+        let [all, safe] =
+            planned.map_or(["true"; 2], |rows| [rows.condition.as_str(), rows.fallback.as_str()]);
         let filters = reference
             .filters
             .iter()
             .filter(|_| reference.planned.is_none())
             .chain(&reference.joins);
-        let filters = filters.filter(|sql| self.is_typed(reference, sql));
-        filters.chain(&key).fold(planned.to_owned(), |all, sql| all + " and " + sql)
+        let filters = filters.filter(|it| self.is_typed(&it.sql));
+        [(all, true), (safe, false)].map(|(planned, may_fail)| {
+            let filters = filters.clone().filter(|it| may_fail || !it.may_fail).map(|it| &it.sql);
+            filters.chain(&key).fold(planned.to_owned(), |all, sql| all + " and " + sql)
+        })
     }
 
     /// The column of the shard key, and the list of its values.
@@ -290,9 +316,9 @@ impl<'a> Execution<'a> {
     }
 }
 
-fn renumber(sql: &str, used: &mut Vec<usize>) -> String {
+fn renumber<const N: usize>(all: [String; N], used: &mut Vec<usize>) -> [String; N] {
     let start = used.len();
-    used.extend(BTreeSet::from_iter(expression::parameters(sql)));
+    used.extend(BTreeSet::from_iter(all.iter().flat_map(|sql| expression::parameters(sql))));
     let piece = |(place, piece): (usize, &str)| match piece
         .strip_prefix('$')
         .and_then(|digits| digits.parse().ok())
@@ -302,7 +328,9 @@ fn renumber(sql: &str, used: &mut Vec<usize>) -> String {
         }
         _ => piece.to_owned(),
     };
-    sql.split(LOCAL).enumerate().map(piece).collect::<Vec<_>>().join(&LOCAL.to_string())
+    all.map(|sql| {
+        sql.split(LOCAL).enumerate().map(piece).collect::<Vec<_>>().join(&LOCAL.to_string())
+    })
 }
 
 /// The edit that replaces a reference by `source`.

@@ -11,9 +11,10 @@ use synapsedb_core::shard::schema::Table;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text, variant};
 
-use crate::expression;
+use crate::expression::{self, Filter};
 use crate::names::Names;
 use crate::parameters::Key;
+use crate::tokens::{Edit, Tokens};
 
 /// A table, subquery or function.
 pub(crate) struct Item<'a> {
@@ -117,14 +118,8 @@ impl<'a> Scope<'a> {
     }
 
     /// The conditions on an item that other nodes can evaluate for its rows `t`.
-    pub(crate) fn filters(&self, place: usize) -> Vec<String> {
-        let print = |Condition { node, visible }: &Condition<'_>| {
-            expression::print(node, &|node| {
-                let (_, name) =
-                    self.column(node, visible.clone()).filter(|(item, _)| *item == place)?;
-                Some(format!("t.{}", quote::ident(name)))
-            })
-        };
+    pub(crate) fn filters(&self, place: usize) -> Vec<Filter> {
+        let print = |condition: &Condition<'_>| self.filter(place, condition);
         let conditions = self.items[place].conditions.iter();
         let conditions = conditions.filter(|it| !tree::find(it.node, "ColumnRef").is_empty());
         let is_complete =
@@ -134,6 +129,71 @@ impl<'a> Scope<'a> {
             .filter(|it| !expression::may_fail(it.node) || is_complete())
             .filter_map(print)
             .collect()
+    }
+
+    /// The edits that make the server evaluate an item's filters that can fail after its joins, as it does when it
+    /// joins by an index. Collected rows have no index. Each column keeps its value, but depends on the joined items.
+    pub(crate) fn deferred_filters(&self, place: usize, tokens: &Tokens<'_>) -> Vec<Edit> {
+        let (Item { conditions, alias, .. }, mut edits) = (&self.items[place], Vec::new());
+        for filter in
+            conditions.iter().filter(|it| self.items.len() > 1 && expression::may_fail(it.node))
+        {
+            let joined =
+                conditions.iter().filter_map(|it| self.joined_column(place, it, &filter.visible));
+            let joined = Vec::from_iter(joined).join(", ");
+            if joined.is_empty() || self.filter(place, filter).is_none() {
+                continue;
+            }
+            for column in tree::find(filter.node, "ColumnRef") {
+                let sql =
+                    quote::qualified(alias, names(&column["fields"]).pop().unwrap_or_default());
+                let start = tree::location(column);
+                edits.push((
+                    start..tokens.start(tokens.after_name(tokens.at(start))),
+                    format!(
+                        " (case pg_catalog.num_nulls({joined}) when 0 then {sql} else {sql} end) "
+                    ),
+                ));
+            }
+        }
+        edits
+    }
+
+    fn filter(&self, place: usize, Condition { node, visible }: &Condition<'_>) -> Option<Filter> {
+        let sql = expression::print(node, &|node| {
+            let (_, name) =
+                self.column(node, visible.clone()).filter(|(item, _)| *item == place)?;
+            Some(format!("t.{}", quote::ident(name)))
+        })?;
+        Some(Filter { sql, may_fail: expression::may_fail(node) })
+    }
+
+    /// The column that a condition equates with a column of an item, for a clause that can refer to `items`.
+    fn joined_column(
+        &self,
+        place: usize,
+        condition: &Condition<'_>,
+        items: &Range<usize>,
+    ) -> Option<String> {
+        let Condition { node, visible } = condition;
+        let (alias, name) =
+            if let Some(using) = fields(node, "String").filter(|_| visible.len() == 2) {
+                (Some(self.items[2 * visible.start + 1 - place].alias), text(&using["sval"]))
+            } else {
+                let (left, [right]) = equality(node)? else { return None };
+                let is_own = |it: &Value| {
+                    self.column(it, visible.clone()).is_some_and(|(item, _)| item == place)
+                };
+                let (_, other) =
+                    [(left, right), (right, left)].into_iter().find(|(one, _)| is_own(one))?;
+                self.qualified_name(other).filter(|(_, name)| !name.is_empty())?
+            };
+        let Some(alias) = alias else { return (visible == items).then(|| quote::ident(name)) };
+        let named = Vec::from_iter(
+            self.all().filter(|at| !alias.is_empty() && self.items[*at].alias == alias),
+        );
+        matches!(&named[..], [at] if items.contains(at) && visible.contains(at))
+            .then(|| quote::qualified(alias, name))
     }
 
     /// The two items whose shard keys a condition equates.

@@ -63,6 +63,7 @@ async fn every_function_pins_its_search_path() {
         "look_at_sequences|f|f",
         // Like gather_shards.
         "scan_shards|f|t",
+        "scan_shards|f|t",
         // Like client_start_ddl.
         "start_index_build|f|t",
         // Contains only qualified names, and has the caller's privileges.

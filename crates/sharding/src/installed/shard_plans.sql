@@ -6,10 +6,13 @@ set search_path = pg_catalog, pg_temp as $table$
 begin
     return (select jsonb_build_object('qualified', relation::text, 'key', k.attname, 'type', synapsedb.key_type(k.atttypid),
         'columns', array(select jsonb_build_object('name', attname, 'is_generated', attgenerated <> '', 'is_primary', attnum = any (conkey),
-                'type', case when atttypid < 16384 or typtype = 'e' then format_type(atttypid, atttypmod) end,
-                'lacks_equality', typcategory not in ('E', 'I', 'R', 'S') and not exists (select from pg_opclass
-                    where opcdefault and opcmethod = 403 and opcintype in (t.oid, typbasetype) offset 0))
-            from pg_attribute join pg_constraint on conrelid = attrelid and contype = 'p' join pg_type t on t.oid = atttypid
+                'type', case when atttypid < 16384 or t.typtype = 'e' then format_type(atttypid, atttypmod)
+                    when t.typbasetype between 1 and 16383 then format_type(t.typbasetype, t.typtypmod) end,
+                'lacks_equality', e.typcategory not in ('E', 'I', 'R', 'S') and not exists (select from pg_opclass
+                    where opcdefault and opcmethod = 403 and opcintype in (e.oid, e.typbasetype) offset 0))
+            from pg_attribute join pg_constraint on conrelid = attrelid and contype = 'p' join pg_type t on t.oid = atttypid,
+                lateral (select * from pg_type
+                    where oid = case when t.typcategory = 'A' and t.typelem <> 0 then t.typelem else t.oid end offset 0) e
             where attrelid = target and attnum > 0 and not attisdropped order by attnum),
         'unique', array(select to_jsonb(array(select attname from generate_series(0, indnkeyatts - 1) n join pg_attribute
                     on (attrelid, attnum, attcollation) = (target, indkey[n], indcollation[n])

@@ -184,6 +184,24 @@ begin
 end
 $scan$;
 
+-- The same for a condition that can fail on a row that the statement excludes by other means. The rows of `fallback` are then
+-- returned, and the statement evaluates the condition. If they exceed the fetch limit, the first error is raised.
+create or replace function synapsedb.scan_shards(example anyelement, ticket uuid, shards bigint, condition text, fallback text)
+returns setof anyelement language plpgsql stable rows 100000 as $scan$
+declare
+    scan constant text := pg_catalog.format('select * from synapsedb.scan_shards(null::%s, $1, $2, $3)', pg_catalog.pg_typeof(example));
+begin
+    return query execute scan using ticket, shards, condition;
+exception when data_exception then
+    begin
+        return query execute scan using ticket, shards, fallback;
+        return;
+    exception when program_limit_exceeded then
+    end;
+    raise;
+end
+$scan$;
+
 -- Runs a branch in a transaction of the agent, which rolls it back. For a branch without a query, see lend_rows().
 create or replace function synapsedb.run_branch(branch jsonb, shards bigint) returns setof text language plpgsql
 set search_path = pg_catalog, pg_temp as $run$
@@ -201,7 +219,7 @@ begin
         raise exception 'a setting that the policies of table % read is defined on only some nodes', tables[1] using errcode = 'SY0B1';
     elsif branch ->> 'signature' is not null and branch ->> 'signature' <> synapsedb.branch_signature(tables) then
         raise exception 'cannot read the shards of other nodes until the changes of the columns of table % are committed', tables[1]
-            using errcode = 'feature_not_supported';
+            using errcode = 'feature_not_supported', hint = 'Commit the DDL first, and fill the columns in another transaction.';
     elsif branch ? 'export' then
         return query select * from synapsedb.export_rows(tables[1], shards, branch -> 'export');
         return;

@@ -3,7 +3,8 @@
 -- The replicas vote on them, and compare the old rows with their own.
 
 -- The keys of the rows that open transactions have borrowed or written in such shards. Without a shard, `key` is a condition whose
--- rows have been borrowed or will be from the shards `pending`, or it is `truncated`.
+-- rows have been borrowed or will be from the shards `pending`, or it is `truncated`, or `upserted` and the key of a row that an
+-- upsert has inserted.
 create unlogged table if not exists synapsedb.borrowed_row (
     xid xid8 default pg_catalog.pg_current_xact_id(),
     relation regclass,
@@ -88,8 +89,50 @@ begin
     insert into synapsedb.borrowed_row (relation, key, shard, is_written)
     select target, k, track_written.shard, true from (values (old_key), (nullif(new_key, old_key))) v (k) where k is not null
     on conflict on constraint borrowed_row_pkey do update set is_written = true where not borrowed_row.is_written;
+    if old_key is null and current_setting('synapsedb.is_upsert', true) = 'true' then
+        insert into synapsedb.borrowed_row (relation, key) values (target, 'upserted' || new_key) on conflict do nothing;
+    end if;
 end
 $track$;
+
+-- The unique keys of the rows that the transaction has written to such shards, as the detail of a violation shows them. The rows
+-- that an upsert has inserted are omitted: their violations come from concurrent inserts, which a retry would find.
+create or replace function synapsedb.plain_keys(target regclass) returns table (index name, is_primary boolean, detail text)
+language plpgsql set search_path = pg_catalog, pg_temp set synapsedb.permit = '{"depth": "any"}' as $keys$
+declare
+    keys constant text[] := array(select key from synapsedb.borrowed_row where (xid, relation) = (pg_current_xact_id(), target) and is_written
+        except select substr(key, 9) from synapsedb.borrowed_row
+        where (xid, relation) = (pg_current_xact_id(), target) and starts_with(key, 'upserted') limit 10000);
+    i record;
+begin
+    for i in
+        select relname, indisprimary, coalesce(pg_get_expr(indpred, indrelid), 'true') as predicate,
+            (select string_agg(format('case num_nulls(%s) when 0 then concat(%1$s) else ''null'' end collate "C"',
+                pg_get_indexdef(indexrelid, n, false)), ', ' order by n) from generate_series(1, indnkeyatts) n) as columns
+        from pg_index join pg_class c on c.oid = indexrelid where indrelid = target and (indisunique or indisexclusion) and indisready and keys <> '{}'
+    loop
+        return query select i.relname, i.indisprimary, ')=(' || k || ')'
+        from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+            format('select concat_ws('', '', %s) from only %s where %s and %s', i.columns, target, synapsedb.has_keys(target, keys), i.predicate),
+            'k text') as r (k text);
+    end loop;
+end
+$keys$;
+
+-- Adds them to a setting for the router, in the formats of a voter. The client can read the setting too, so it lacks the values
+-- that privileges or policies might hide. Without a key, the router reports its violation as a serialization failure.
+create or replace function synapsedb.report_plain_keys(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc set extra_float_digits = 3
+set bytea_output = hex as $report$
+begin
+    if has_table_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user)::name, target, 'select') then
+        perform set_config('synapsedb.plain_keys', concat_ws(' ', current_setting('synapsedb.plain_keys'), string_agg(
+            encode(convert_to(nspname || '.' || k.index, 'UTF8'), 'hex') || ':' || encode(convert_to(k.detail, 'UTF8'), 'hex'), ' ')), true)
+        from synapsedb.plain_keys(target) k, pg_class c join pg_namespace n on n.oid = relnamespace
+        where c.oid = target and (is_primary or not exists (select from pg_policy where polrelid = target and polcmd <> '*'));
+    end if;
+end
+$report$;
 
 create or replace function synapsedb.track_truncate() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $truncate$
@@ -133,6 +176,10 @@ create or replace function synapsedb.insert_borrowed(target regclass, keys text[
 language plpgsql set search_path = pg_catalog, pg_temp as $insert$
 declare
     present text[];
+    violated name;
+    namespace name;
+    relation_name name;
+    cause text;
 begin
     perform synapsedb.require_votes(null, bit_or(synapsedb.vote(shard))) from unnest(shards) shard;
     if (select incoming | leaving <> 0 from synapsedb.local_shards(target)) then
@@ -148,6 +195,10 @@ begin
     from pg_attribute where attrelid = target and attnum > 0 and not attisdropped and attgenerated = '';
 -- The subtransaction also lets claim_row_locks() tell these rows from those that the transaction has written.
 exception when unique_violation or exclusion_violation then
+    get stacked diagnostics violated = constraint_name, namespace = schema_name, relation_name = table_name, cause = pg_exception_detail;
+    if exists (select from synapsedb.plain_keys(target) k where k.index = violated and strpos(cause, k.detail) > 0) then
+        raise exception using errcode = sqlstate, message = sqlerrm, constraint = violated, schema = namespace, table = relation_name;
+    end if;
     raise exception 'could not serialize access due to a concurrent change of table %', target using errcode = 'serialization_failure';
 -- The detail and the context of the original error contain rows that the caller may not be allowed to read.
 when query_canceled or others then
@@ -227,29 +278,81 @@ begin
 end
 $borrow$;
 
+-- Returns the error of borrow_rows(), or null. Once an error has interrupted a call, PL/pgSQL evaluates that call with another stack
+-- frame for the rest of the transaction, and verified_caller() would reject it after ROLLBACK TO SAVEPOINT.
+create or replace function synapsedb.try_borrow_rows(caller name, target regclass, shards bigint, path text, selection jsonb)
+returns jsonb language plpgsql set search_path = pg_catalog, pg_temp as $try$
+declare
+    cause text;
+    advice text;
+    violated text;
+    namespace text;
+    relation text;
+begin
+    perform synapsedb.borrow_rows(caller, target, shards, path, selection);
+    return null;
+exception when query_canceled or others then
+    get stacked diagnostics cause = pg_exception_detail, advice = pg_exception_hint,
+        violated = constraint_name, namespace = schema_name, relation = table_name;
+    return jsonb_build_object('code', sqlstate, 'message', sqlerrm, 'detail', cause, 'hint', advice,
+        'constraint', violated, 'schema', namespace, 'table', relation);
+end
+$try$;
+
+-- Raises such an error.
+create or replace function synapsedb.raise_borrow_error(e jsonb) returns void language plpgsql strict
+set search_path = pg_catalog, pg_temp as $raise$
+begin
+    if e ->> 'constraint' <> '' then
+        raise using errcode = e ->> 'code', message = e ->> 'message', constraint = e ->> 'constraint', schema = e ->> 'schema', table = e ->> 'table';
+    elsif e ->> 'detail' <> '' then
+        raise using errcode = e ->> 'code', message = e ->> 'message', detail = e ->> 'detail', hint = e ->> 'hint';
+    elsif e ->> 'hint' <> '' then
+        raise using errcode = e ->> 'code', message = e ->> 'message', hint = e ->> 'hint';
+    end if;
+    raise using errcode = e ->> 'code', message = e ->> 'message';
+end
+$raise$;
+
 -- Called by a router before a statement that may change or lock the rows `t` that satisfy the condition.
 create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text) returns void
 language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    ignored text;
+    failure jsonb;
 begin
-    ignored := synapsedb.borrow_as(current_user, target, shards, condition, path);
+    failure := synapsedb.borrow_as(current_user, target, shards, condition, path);
+    perform synapsedb.raise_borrow_error(failure);
 end
 $invoker$;
 
-create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns void
+-- With a fallback like that of scan_shards().
+create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text, fallback text) returns void
+language plpgsql strict set search_path = pg_catalog, pg_temp as $fallback$
+begin
+    perform synapsedb.borrow(target, shards, condition, path);
+exception when data_exception then
+    begin
+        perform synapsedb.borrow(target, shards, fallback, path);
+        return;
+    exception when program_limit_exceeded then
+    end;
+    raise;
+end
+$fallback$;
+
+create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns jsonb
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $borrow$
 declare
     caller constant name := synapsedb.verified_caller(claimed);
 begin
     if not exists (select from synapsedb.placement where relation = target) then
-        return;
+        return null;
     elsif caller is null
         or not has_any_column_privilege(caller, target, 'insert, update') and not has_table_privilege(caller, target, 'delete')
     then
         raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
     end if;
-    perform synapsedb.borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
+    return synapsedb.try_borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
 end
 $borrow$;
 
@@ -258,13 +361,14 @@ $borrow$;
 create or replace function synapsedb.borrow_conflicts(target regclass, shards bigint, indexes jsonb[]) returns void
 language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    ignored text;
+    failure jsonb;
 begin
-    ignored := synapsedb.borrow_conflicts_as(current_user, target, shards, indexes);
+    failure := synapsedb.borrow_conflicts_as(current_user, target, shards, indexes);
+    perform synapsedb.raise_borrow_error(failure);
 end
 $invoker$;
 
-create or replace function synapsedb.borrow_conflicts_as(claimed name, target regclass, shards bigint, indexes jsonb[]) returns void
+create or replace function synapsedb.borrow_conflicts_as(claimed name, target regclass, shards bigint, indexes jsonb[]) returns jsonb
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $conflicts$
 declare
     caller constant name := synapsedb.verified_caller(claimed);
@@ -272,14 +376,14 @@ declare
     condition text;
 begin
     if described is null then
-        return;
+        return null;
     elsif caller is null or not has_any_column_privilege(caller, target, 'insert') then
         raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
     end if;
     select string_agg(coalesce((select string_agg(format('t.%I = any (%L)', key, value), ' and ') from jsonb_each_text(i)
         where key = described ->> 'key' or described -> 'unique' @> jsonb_build_array(jsonb_build_array(key))), 'true'), ' or ')
     into condition from unnest(indexes) i;
-    perform synapsedb.borrow_rows(caller, target, shards, null, jsonb_build_object('condition', 'true', 'related', '(' || condition || ')'));
+    return synapsedb.try_borrow_rows(caller, target, shards, null, jsonb_build_object('condition', 'true', 'related', '(' || condition || ')'));
 end
 $conflicts$;
 
@@ -377,6 +481,7 @@ begin
     perform synapsedb.claim_parents();
     for target in select distinct relation from synapsedb.borrowed_row where xid = pg_current_xact_id() loop
         perform synapsedb.check_index_builds(target), synapsedb.archive_written(target);
+        perform synapsedb.report_plain_keys(target) where current_setting('synapsedb.plain_keys', true) <> '';
         incoming := (synapsedb.local_shards(target)).incoming;
         for keys in
             select array_agg(key) from (select key, row_number() over () as n from synapsedb.borrowed_row
@@ -400,4 +505,4 @@ $keys$;
 
 revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),
     synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.require_lent_copies(regclass, bigint, jsonb, text[]),
-    synapsedb.return_borrowed() from public;
+    synapsedb.plain_keys(regclass), synapsedb.report_plain_keys(regclass), synapsedb.return_borrowed() from public;

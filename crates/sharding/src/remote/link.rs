@@ -88,10 +88,14 @@ impl Link {
         self.next_rows().await.map(drop)
     }
 
-    /// Discards the rest of the previous command's rows first.
+    /// Discards the rest of the previous command's rows first, and its error.
     pub(super) async fn send(&mut self, command: &Command) -> Result<(), Failure> {
         while self.is_busy {
-            self.next_rows().await?;
+            if let Err(failure) = self.next_rows().await
+                && self.is_busy
+            {
+                return Err(failure);
+            }
         }
         self.is_busy = true;
         write_json(&mut self.io, command).await.map_err(Failure::transient)

@@ -111,7 +111,10 @@ impl CommitState {
             Err(failure) => failure,
         };
         let table = failure.violation.as_ref().map(|violation| violation.table.as_str());
-        if failure.sqlstate.starts_with("23") && attempt.shards.has_upsert(table) {
+        if failure.sqlstate.starts_with("23")
+            && attempt.shards.has_upsert(table)
+            && !violation::has_key(&failure, attempt.column(5))
+        {
             // The retry finds the row that was inserted concurrently.
             (failure.sqlstate, failure.violation) = ("40001".to_owned(), None);
         }
@@ -232,8 +235,10 @@ impl Attempt<'_> {
     /// Registers the transaction as a global one, if it needs a vote. Returns whether it does.
     async fn register(&mut self, gid: &Gid) -> Result<bool, NotPrepared> {
         let sql = include_str!("prepare_global.sql").replace("$1", &literal(gid));
+        let statements =
+            &[violation::REQUEST_KEYS, sql.as_str()][usize::from(!self.shards.has_upsert(None))..];
         if let Some(error) =
-            self.server.run_hidden(&[&sql], Ending::Flush, &mut self.responses).await?
+            self.server.run_hidden(statements, Ending::Flush, &mut self.responses).await?
         {
             return Err(unchanged(&error));
         }

@@ -6,4 +6,5 @@ select case when synapsedb.prepare_global($1) then true
     pg_catalog.current_setting('transaction_isolation'),
     pg_catalog.current_setting('transaction_read_only'),
     pg_catalog.current_setting('transaction_deferrable'),
-    pg_catalog.current_setting('synapsedb.required_votes', true)
+    pg_catalog.current_setting('synapsedb.required_votes', true),
+    pg_catalog.current_setting('synapsedb.plain_keys', true)

@@ -11,6 +11,17 @@ use crate::wire::messages::{self, error_field};
 
 /// The fields that describe the RAISE statement instead of the violation: context, file, line and routine.
 const LOCATION: &[u8] = b"WFLR";
+/// Makes `prepare_global.sql` return the unique keys that the transaction has written without an upsert.
+pub(super) const REQUEST_KEYS: &str =
+    "select pg_catalog.set_config('synapsedb.plain_keys', ' ', true)";
+
+/// Whether the violating key is in a list of `synapsedb.report_plain_keys()`.
+pub(super) fn has_key(failure: &CommitFailure, keys: &str) -> bool {
+    let Some(violation) = &failure.violation else { return false };
+    let index = hex::encode(format!("{}.{}", violation.schema, violation.constraint)) + ":";
+    let detail = hex::encode(violation.detail.as_deref().unwrap_or_default());
+    keys.split(' ').filter_map(|key| key.strip_prefix(&index)).any(|values| detail.contains(values))
+}
 
 /// The ErrorResponse for a violation. The connection must be outside a transaction.
 pub(super) async fn raise(

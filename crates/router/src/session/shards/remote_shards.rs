@@ -62,6 +62,14 @@ fn needs_permit(statement: &[u8]) -> bool {
     }
 }
 
+/// The query that sets what `shard_writes.sql` needs to know about a request.
+fn write_settings(ticket: &str, is_upsert: bool) -> String {
+    format!(
+        "select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true), \
+         pg_catalog.set_config('synapsedb.is_upsert', '{is_upsert}', true)"
+    )
+}
+
 impl Forwarder<'_, '_> {
     /// Handles a message. Returns `None` if it continues as usual.
     pub(crate) fn reach_shards(&mut self, tag: u8, length: usize) -> Option<Step> {
@@ -428,8 +436,9 @@ impl Forwarder<'_, '_> {
     /// Whether the isolation level is `REPEATABLE READ`, and no snapshot is imported. The agent rejects a wrong guess.
     fn keeps_own_snapshot(&self, text: &[u8]) -> bool {
         let default = self.settings.wanted().get("default_transaction_isolation");
-        let mut is_repeatable =
-            default.is_some_and(|level| level.eq_ignore_ascii_case("repeatable read"));
+        let mut is_repeatable = default.map_or(self.server.starts_repeatable, |level| {
+            level.eq_ignore_ascii_case("repeatable read")
+        });
         let statements =
             commits::texts(self.moves.history.statements()).chain(commits::texts(text));
         for word in statements
@@ -520,10 +529,8 @@ impl Forwarder<'_, '_> {
         if writers.is_empty() {
             return Ok(None);
         }
-        let (mut sql, mut used) = (
-            format!("select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true)"),
-            Vec::new(),
-        );
+        let is_upsert = statements.iter().any(|it| !it.needs.upserts.is_empty());
+        let (mut sql, mut used) = (write_settings(ticket, is_upsert), Vec::new());
         for Statement { number, analysis, .. } in writers {
             sql += &Execution { analysis, ..execution }
                 .borrowing(&mut used, *number == statements[0].number);

@@ -1,9 +1,14 @@
 //! Violations, serial keys, immediate constraints, row versions and advisory locks behave as on one server.
 
+use std::time::Instant;
+
 use futures_util::future::join_all;
-use synapsedb_dev::client::Session;
+use synapsedb_dev::client::{Server, Session};
+use synapsedb_dev::eventually;
 
 use super::{await_owners, distribute};
+use crate::NOTICED;
+use crate::sharding::faults::command;
 use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
 
 const BOOKING: &str =
@@ -13,6 +18,7 @@ const BOOKING: &str =
 const SETUP: &str = "create table ticket (id serial primary key, k int);
     insert into ticket (k) select generate_series(1, 30);
     create table item (k int primary key, n int); insert into item select generate_series(1, 99), 0;
+    create table member (k int, id int, name text, primary key (k, id)); create unique index on member (k, lower(name));
     create view versioned as select k, xmin as version from item;
     create function bump(key int, version xid) returns int language sql
         as 'update item set n = n + 1 where k = key and xmin = version returning 1';
@@ -25,11 +31,13 @@ async fn errors_keys_and_locks_are_those_of_one_server() {
     row_versions(&sharded, &session).await;
     advisory_locks(&sharded).await;
     retry(&session, &format!("create extension btree_gist; create table booking {BOOKING}")).await;
-    distribute(&sharded.cluster, &[("booking", "k"), ("ticket", "k")], 2).await;
+    distribute(&sharded.cluster, &[("booking", "k"), ("member", "k"), ("ticket", "k")], 2).await;
     await_owners(&sharded.cluster, 3).await;
     violations(&sharded, &session).await;
+    default_isolation_of_a_role(&sharded).await;
     immediate_constraints(&sharded, &session).await;
     serial_keys(&sharded, &session).await;
+    repeated_values(&sharded, &session).await;
 }
 
 async fn row_versions(sharded: &Sharded, session: &Session) {
@@ -56,6 +64,8 @@ async fn row_versions(sharded: &Sharded, session: &Session) {
 
 async fn advisory_locks(sharded: &Sharded) {
     const TRY: &str = "select pg_try_advisory_xact_lock(7) as locked";
+    // A commit waits only this long for the primary to release its locks.
+    command(&sharded.cluster, &["config", "set", "router.farewell_ms=20000"]).await;
     // Each statement has other names, because the router starts a known transaction on the primary.
     let write = |k, number| format!("update item as t{number} set n = 2 where k = {k} and n < 0");
     for is_writer in [false, true] {
@@ -96,7 +106,8 @@ async fn advisory_locks(sharded: &Sharded) {
 
 /// The fields of a statement's error.
 async fn fields(session: &Session, sql: &str) -> [Option<String>; 8] {
-    for _ in 0..20 {
+    let started = Instant::now();
+    while started.elapsed() < NOTICED {
         let error = session.batch_execute(sql).await.unwrap_err();
         let error = error.as_db_error().unwrap();
         let (code, message) = (Some(error.code().code()), Some(error.message()));
@@ -137,9 +148,50 @@ async fn violations(sharded: &Sharded, session: &Session) {
     let upsert = "insert into ticket (k) select k from item where false on conflict do nothing";
     let result = attempt(session, &["begin", &computed("1"), upsert, "commit"]).await;
     assert_eq!(result.unwrap_err().0, "23505");
+    duplicates_in_transactions_with_upserts(sharded, session, &k).await;
     retry(session, "alter table booking enable row level security").await;
     let hidden = fields(session, &computed("1")).await;
     assert_eq!((hidden[2].as_deref(), hidden[7].as_deref()), (None, Some("booking_pkey")));
+}
+
+/// Only the upsert's own row can have met a concurrent insert.
+async fn duplicates_in_transactions_with_upserts(sharded: &Sharded, session: &Session, k: &str) {
+    let insert = |rest| format!("insert into member select k, {rest} from item where k + 0 = {k}");
+    let upsert = format!("insert into member values ({k}, 7) on conflict (k, id) do nothing");
+    let merge = format!(
+        "merge into member using (select 7 as i) v on (k, id) = ({k}, i) when not matched then insert values ({k}, i)"
+    );
+    let (begin, update) = ("begin; select now()", "update member set id = id".to_owned());
+    retry(session, &insert("1, 'a'")).await;
+    for duplicate in [insert("1"), insert("2, 'A'")] {
+        for [first, second] in [
+            [&duplicate, &upsert],
+            [&upsert, &duplicate],
+            [&merge, &duplicate],
+            [&duplicate, &update],
+        ] {
+            let result = attempt(session, &[begin, first, second, "commit"]).await;
+            assert_eq!(result.unwrap_err().0, "23505", "{first}; {second}");
+        }
+    }
+    attempt(session, &[begin, &insert("3"), &upsert]).await.unwrap();
+    retry(&sharded.session().await, &upsert).await;
+    assert_eq!(run(session, "commit").await.unwrap_err().0, "40001");
+}
+
+async fn default_isolation_of_a_role(sharded: &Sharded) {
+    let setup = "create role analyst login password 'analyst'; grant select on ticket to analyst;
+        alter role analyst set default_transaction_isolation = 'repeatable read'";
+    let admin = crate::privileges::admin(sharded.cluster.node(sharded.nodes[0]));
+    retry(&admin.session().await, setup).await;
+    sharded.cluster.all_show("select to_regrole('analyst')", &["analyst"]).await;
+    let (user, password) = ("analyst".to_owned(), "analyst".to_owned());
+    let server = Server { user, password, ..sharded.cluster.write_endpoint() };
+    let requests = ["begin", "show transaction_isolation", "select count(*) from ticket", "commit"];
+    assert_eq!(
+        attempt(&server.session().await, &requests).await.unwrap(),
+        ["repeatable read", "30"]
+    );
 }
 
 async fn immediate_constraints(sharded: &Sharded, reader: &Session) {
@@ -148,12 +200,39 @@ async fn immediate_constraints(sharded: &Sharded, reader: &Session) {
         and pid = pg_backend_pid()";
     let insert = "insert into ticket (k) values (1)";
     for (count, [first, second]) in (30..).zip([[insert, immediate], [immediate, insert]]) {
-        assert_eq!(
-            attempt(&writer, &["begin", first, second, immediate, held]).await.unwrap(),
-            ["0"]
-        );
-        assert_eq!(retry(reader, "select count(*) from ticket").await, [count.to_string()]);
-        run(&writer, "commit").await.unwrap();
+        // The shard can still change its owner.
+        eventually("the writer commits", NOTICED, async || {
+            let locks = attempt(&writer, &["begin", first, second, immediate, held]).await;
+            assert_eq!(locks.unwrap(), ["0"]);
+            assert_eq!(retry(reader, "select count(*) from ticket").await, [count.to_string()]);
+            let Err((sqlstate, message)) = run(&writer, "commit").await else { return Ok(()) };
+            assert_eq!(sqlstate, "40001", "{message}");
+            Err(message)
+        })
+        .await;
+    }
+}
+
+/// A session meets its own values again, from a sequence that was set back or explicitly.
+async fn repeated_values(sharded: &Sharded, session: &Session) {
+    let direct = sharded.cluster.node(sharded.nodes[0]).session().await;
+    let insert = |id: &str| {
+        format!(
+            "insert into ticket values ({id}, (select min(k) from generate_series(1, 99) k, synapsedb.shards
+            where shard = synapsedb.shard_of(k) and owner = {})) returning id",
+            sharded.nodes[0]
+        )
+    };
+    let drawn = insert("default");
+    for (cache, rows) in [(1, 1), (20, 3)] {
+        retry(session, &format!("alter sequence ticket_id_seq cache {cache}")).await;
+        let ids = attempt(&direct, &vec![drawn.as_str(); rows]).await.unwrap();
+        retry(&direct, &format!("select setval('ticket_id_seq', {}, false)", ids[0])).await;
+        let id = retry(&direct, &drawn).await.concat();
+        assert!(!ids.contains(&id), "{id} is repeated");
+        assert_refused(&direct, &insert(&id), "must come from sequence").await;
+        let twice = format!("{drawn}; {}", insert("currval('ticket_id_seq')"));
+        assert_refused(&direct, &twice, "must come from sequence").await;
     }
 }
 
@@ -176,12 +255,7 @@ async fn serial_keys(sharded: &Sharded, session: &Session) {
         positions.push(insert(keyed(k)).await);
     }
     for position in positions {
-        // A connection refuses its own last value with another error, so `primary` must meet the new position first.
         retry(&primary, &format!("select setval('ticket_id_seq', {position}, false)")).await;
-        if let Err(error) = run(&primary, "begin; insert into ticket (k) values (1)").await {
-            assert_eq!(error.0, "40001", "{error:?}");
-        }
-        retry(&primary, "rollback").await;
         for k in sharded.keys {
             insert(computed(k)).await;
             insert(keyed(k)).await;

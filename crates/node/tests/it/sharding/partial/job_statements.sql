@@ -8,6 +8,8 @@ select exists (select from job where state = 0)
 select from job a where id = :id and exists (select from job b where b.id = a.id and b.state = 0)
 select from job where id = :id and not exists (select from job where state = 0)
 select * from job join (values (:id), (1)) v (id) using (id)
+select * from job join unnest(array[:id, 90]) with ordinality v (id, n) using (id) order by n
+update job set state = 2 from (values (':id'), ('90')) v (id) where job.id = v.id::int
 update open_job set note = 'a' where id = :id
 update job set state = v.state from (values (:id, 2)) v (id, state) where job.id = v.id
 update job set state = v.s from (values (:id, 2), (90, 3)) v (i, s) where id = i

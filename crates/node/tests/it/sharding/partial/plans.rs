@@ -84,6 +84,14 @@ async fn the_limit_rejects_large_fetches(session: &Session) {
     for sql in ["table job", "update job set state = 1"] {
         assert_refused(session, sql, "fetches more than 50 rows").await;
     }
+    assert_refused(session, "select * from job where 1 / (id - 7) > 0", "division by zero").await;
+    attempt(session, &[BEGIN, "savepoint s"]).await.unwrap();
+    assert_eq!(run(session, "delete from job").await.unwrap_err().0, "54000");
+    for sql in ["rollback to s", "delete from job where id < 9", "rollback"] {
+        run(session, sql).await.unwrap();
+    }
+    let batch = "select * from job join unnest($1::int[]) v (id) using (id)";
+    assert_eq!(session.query(batch, &[&vec![1, 2, 3]]).await.unwrap().len(), 3);
     assert_eq!(retry(session, "select count(*), sum(state) from job").await, ["1000|0"]);
     retry(session, "reset synapsedb.fetch_rows_max").await;
 }

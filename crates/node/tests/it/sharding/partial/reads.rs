@@ -27,6 +27,9 @@ async fn queries_give_the_results_of_one_server_during_a_move_and_while_a_node_i
     distribute(&cluster, &[("line", "o"), ("sale", "o"), ("customer", "c"), ("offer", "p")], 2)
         .await;
     compare(&cluster.read_endpoint().session().await, &plain, &queries).await;
+    // Several nodes raise an error for this condition, and none of these errors may reach the next branch.
+    let unreached = "delete from sale where now() is null and 1 / (o - o) = 1";
+    compare(&session, &plain, &entries(unreached)).await;
 
     retry(&session, "select synapsedb.distribute('line', 'o', replicas => 3)").await;
     round(&session).await;
@@ -53,6 +56,7 @@ insert into spot select id, array[sin(id), cos(3 * id)] from generate_series(1, 
     distribute(cluster, &[("spot", "id")], 3).await;
     let search = "select id, v <-> '[0.3, 0.1]' from spot order by 2 limit 9";
     compare(&session, plain, &entries(search)).await;
+    compare(&session, plain, &entries("select avg(v) from spot where id < 3")).await;
     assert!(retry(&session, &format!("explain {search}")).await.concat().contains("gather_shards"));
 }
 

@@ -86,6 +86,8 @@ begin ;; create temp view mine as table account ;; create temp table account as 
     select (select sum(k) from mine), (select sum(k) from account), count(*) from public.account ;; rollback
 begin ;; declare c cursor for select k from account order by k for update ;; fetch c ;; update account set v = 5 where current of c ;;
     fetch c ;; update account set v = 5 where current of c ;; fetch c ;; update account set v = 5 where current of c returning k ;; commit
+alter table entry add tags text[] default '{a}' ;; select to_jsonb(e.*) - 'id', 'a' = any (tags), (select count(*) from unnest(e.tags))
+    from entry e group by id order by k, n
 select *, rank() over (order by k) from account group by 1 order by 1
 delete from label where ctid in (select ctid from label order by k limit 4 for update);
     delete from label where ctid in (select ctid from label order by k limit 4 for update) ;; select sum(k) from label
@@ -98,6 +100,11 @@ select count(*) from account where greatest(v, 0) > 0 and 10 / v > 1
 begin ;; update account set v = 1 where v = 0 ;; select count(*) from account where 10 / v > 1 ;; rollback
 begin ;; delete from account where v = 0 ;; update account set v = 3 where 10 / v > 1 ;; select sum(v) from account ;; rollback
 begin ;; update account set v = 0 where v = 1 ;; select count(*) from account where 10 / v > 1 ;; rollback
+begin ;; set local enable_hashjoin = off ;; set local enable_mergejoin = off ;; set local enable_seqscan = off ;;
+    select k from kind c join account on k = c.id where c.id % 2 = 1 and note::int > 5 ;; rollback
+update account set v = 3 where k in (1, 2, 3, 4, 5, 6, 8, 10, 12, 16) and now() is null and note::int > 5
+update account set v = 3 where note::int > 5
+select k from account where note::int > 5
 update account set note = null
 -- Limits apply only to their own query.
 select count(*) from (select k from account order by k limit 5) s where k > 2
