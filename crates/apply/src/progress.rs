@@ -37,8 +37,15 @@ const TRUNCATED_MIN: i64 = 100_000;
 /// # Errors
 /// The server or the spool cannot be read, or an abandoned session does not release the replication origin.
 pub async fn settle_progress(recent: &RecentWrites, source: &Source) -> Result<bool> {
-    let client = recent.node.sql("progress").await?;
     let name = origin_name(recent.node.database(), source.origin, source.incarnation);
+    if !recent.node.database().is_main() {
+        // Saves the logins in a new database.
+        let shared = recent.node.shared_sql().await?;
+        if shared.query_again(include_str!("sql/used_origins.sql"), &[&name]).await?.is_empty() {
+            return Ok(false);
+        }
+    }
+    let client = recent.node.sql("progress").await?;
     origin::await_workers(&client, &name, TRIES_MAX).await?;
     // Holding the replication origin ensures that no commit is in progress.
     origin::take(&client, &name, TRIES_MAX).await?;

@@ -5,7 +5,6 @@ use synapsedb_cluster::postgres::admin;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_pg::Config as PgConfig;
 use synapsedb_pg::{client, replication};
 use synapsedb_spool::{Tail, Writer};
 
@@ -103,12 +102,12 @@ pub async fn ensure_origins(
 /// The slot was dropped, its WAL was removed, or the server or the spool is an older copy. Nothing is changed, because
 /// continuing would silently lose rows.
 pub async fn ensure_slot(
-    local: &PgConfig,
+    this: &ThisNode,
     slot: &str,
     tail: &Tail,
     writer: &mut Writer,
 ) -> Result<Lsn> {
-    let client = client::connect(&local.named("synapsedb bootstrap")).await?;
+    let client = this.shared_sql().await?;
     let row = client.query_one(include_str!("sql/slot_state.sql"), &[&slot]).await?;
     let lsn = |column: usize| -> Result<Lsn> { Ok(row.get::<_, String>(column).parse()?) };
     let (wal_end, exists, confirmed) = (lsn(0)?, row.get::<_, bool>(1), lsn(2)?);
@@ -130,7 +129,7 @@ pub async fn ensure_slot(
             writer.checkpoint(BEFORE_SLOT, &tail.vector)?;
             writer.sync().await?;
         }
-        let start = replication::create_slot(local, slot).await?;
+        let start = replication::create_slot(&this.postgres.local(), slot).await?;
         tracing::info!(slot, lsn = %start, "created the replication slot");
         // An empty spool is an older copy if the slot has advanced.
         writer.checkpoint(start, &tail.vector)?;

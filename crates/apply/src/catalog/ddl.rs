@@ -15,6 +15,10 @@ use crate::failure::ApplyResult;
 use crate::pipeline::Pipeline;
 use crate::session::{Parameter, Purpose, text};
 
+/// The start of the first statement, and the last statement, of the initial copy of an additional database.
+const COPY_BEGIN: &str = "select synapsedb.set_database_owner(";
+const COPY_END: &str = "update synapsedb.additional_database set has_contents = true";
+
 /// The tables that the open transaction has created.
 #[derive(Default)]
 pub(super) struct DdlState {
@@ -22,6 +26,8 @@ pub(super) struct DdlState {
     created_ahead: Vec<(String, String)>,
     /// The tables of the statements that have been reached. A name can be used again after a rename or a drop.
     created: Vec<(String, String)>,
+    /// Whether it is the initial copy of a database that this node has cloned from its own template.
+    is_cloned: bool,
 }
 
 impl Catalog {
@@ -31,6 +37,14 @@ impl Catalog {
         ddl: &Ddl,
     ) -> ApplyResult<()> {
         let index = pipeline.push_ddl(&ddl.tag);
+        if ddl.query.starts_with(COPY_BEGIN) {
+            pipeline.session.prepare("", include_str!("sql/is_cloned.sql"))?;
+            self.ddl.is_cloned = !pipeline.lookup("", &[]).await?.is_empty();
+        } else if ddl.query == COPY_END {
+            self.ddl.is_cloned = false;
+        } else if self.ddl.is_cloned {
+            return Ok(());
+        }
         self.ddl.created.extend(ddl.creates.iter().chain(&ddl.fills).cloned());
         if self.ddl.created_ahead.extract_if(.., |table| ddl.makes(table)).count() > 0 {
             return Ok(());

@@ -33,6 +33,15 @@ const SESSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The connection to the server is lost, or a statement was the victim of a deadlock. The caller starts over.
 pub async fn run(recent: &RecentWrites) -> Result<Infallible> {
     let shared = &recent.node.background_ddl;
+    // Saves a login when an additional database is created or resumed. The size includes uncommitted rows.
+    let is_unused = "select pg_catalog.pg_relation_size('synapsedb.pending_ddl') = 0";
+    if !recent.node.database().is_main()
+        && recent.node.shared_sql().await?.query_one(is_unused, &[]).await?.get::<_, bool>(0)
+    {
+        shared.pending.lock().clear();
+        shared.ended.send_replace(());
+        shared.recorded.notified().await;
+    }
     loop {
         let control = recent.node.sql("pending ddl").await?;
         // An earlier call may have lost its connection while it ended a statement.

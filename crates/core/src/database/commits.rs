@@ -1,11 +1,15 @@
 //! Limits the position that the agent reports as the server's synchronous standby.
 //!
 //! PostgreSQL has one such position per server. It must not pass a commit in an additional database until that
-//! database has released the commit, or its session has stopped waiting.
+//! database has released the commit, or its session has stopped waiting. A database that has not been adopted yet
+//! releases nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::lsn::Lsn;
+
+/// Lower OIDs belong to the databases that `initdb` creates.
+const FIRST_USER_OID: u32 = 16384;
 
 /// A commit record in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,27 +36,51 @@ pub struct Positions {
 pub struct CommitLedger {
     /// The end of the WAL that has been scanned; absent while the server has no additional database.
     pub scanned: Option<Lsn>,
+    /// Only exempt databases have committed before this position. It is the limit while the WAL is not scanned.
+    pub checked: Lsn,
+    /// No session waits for the flush of a commit before this position.
+    pub acknowledged: Lsn,
+    /// The OIDs of the main database and of the databases that are not to be replicated.
+    pub exempt: BTreeSet<u32>,
     released: BTreeMap<u32, Positions>,
     latest: BTreeMap<u32, Lsn>,
     pending: Vec<CommitRecord>,
 }
 
 impl CommitLedger {
-    /// Sets the OIDs of the additional databases.
-    pub fn track(&mut self, databases: impl Iterator<Item = u32>) {
+    /// Sets the OIDs of the replicated additional databases, and whether another database awaits its adoption.
+    pub fn track(&mut self, databases: impl Iterator<Item = u32>, has_unadopted: bool) {
         self.released = databases
             .map(|oid| (oid, self.released.get(&oid).copied().unwrap_or_default()))
             .collect();
-        self.pending.retain(|commit| self.released.contains_key(&commit.database));
-        self.scanned = (!self.released.is_empty()).then(|| self.scanned.unwrap_or_default());
+        let must_scan = has_unadopted || !self.released.is_empty() || !self.pending.is_empty();
+        self.scanned = must_scan.then(|| self.scanned.unwrap_or_default());
+    }
+
+    /// Whether the commits of a database are acknowledged without being released.
+    pub fn is_exempt(&self, database: u32) -> bool {
+        database < FIRST_USER_OID || self.exempt.contains(&database)
+    }
+
+    /// The pending commits that no database can release.
+    pub fn unreplicated(&self) -> impl Iterator<Item = &CommitRecord> {
+        self.pending.iter().filter(|commit| !self.released.contains_key(&commit.database))
+    }
+
+    /// Releases one commit, for which no session waits.
+    pub fn release_commit(&mut self, lsn: Lsn) {
+        self.pending.retain(|commit| commit.lsn != lsn);
     }
 
     /// Records a commit in any database.
     pub fn committed(&mut self, commit: CommitRecord) {
         let latest = self.latest.entry(commit.database).or_default();
         *latest = commit.lsn.max(*latest);
-        if self.released.get(&commit.database).is_some_and(|released| released.apply <= commit.lsn)
-        {
+        let may_wait = match self.released.get(&commit.database) {
+            Some(released) => released.apply <= commit.lsn,
+            None => !self.is_exempt(commit.database),
+        };
+        if may_wait {
             self.pending.push(commit);
         }
     }
@@ -87,9 +115,9 @@ impl CommitLedger {
 
     /// The highest positions that may be reported.
     pub fn limit(&self) -> Positions {
-        let scanned = self.scanned.unwrap_or(Lsn(u64::MAX));
+        let scanned = self.scanned.unwrap_or(self.checked);
         let is_unflushed = |commit: &&CommitRecord| {
-            self.released.get(&commit.database).is_some_and(|released| released.flush <= commit.lsn)
+            self.released.get(&commit.database).is_none_or(|released| released.flush <= commit.lsn)
         };
         let earlier = |lsn: Lsn, commit: &CommitRecord| lsn.min(commit.lsn);
         Positions {

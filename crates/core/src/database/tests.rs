@@ -45,7 +45,7 @@ fn only_a_recorded_drop_removes_a_replicated_database() {
 fn the_limit_stops_at_the_first_commit_that_may_be_awaited() {
     let positions = |flush, apply| Positions { flush: Lsn(flush), apply: Lsn(apply) };
     let mut ledger = CommitLedger::default();
-    ledger.track([1, 2].into_iter());
+    ledger.track([1, 2].into_iter(), false);
     assert_eq!(ledger.limit(), positions(0, 0));
     for (database, lsn) in [(9, 5), (1, 10), (2, 20)] {
         ledger.committed(CommitRecord { database, xid: Some(database), lsn: Lsn(lsn) });
@@ -56,6 +56,24 @@ fn the_limit_stops_at_the_first_commit_that_may_be_awaited() {
     assert_eq!(ledger.limit(), positions(20, 10));
     ledger.release_ended(Lsn(30), |xid| xid == 2);
     assert_eq!(ledger.limit(), positions(20, 20));
-    ledger.track([1].into_iter());
+    ledger.track([1].into_iter(), false);
+    assert_eq!(ledger.limit(), positions(20, 20));
+    ledger.release_ended(Lsn(30), |_| false);
     assert_eq!(ledger.limit(), positions(30, 30));
+}
+
+#[test]
+fn commit_in_an_unadopted_database_is_held_until_it_ends() {
+    let mut ledger = CommitLedger::default();
+    (ledger.checked, ledger.exempt) = (Lsn(5), [20_000].into());
+    assert_eq!(ledger.limit().flush, Lsn(5));
+    ledger.track([].into_iter(), true);
+    for (database, lsn) in [(20_000, 10), (30_000, 20)] {
+        ledger.committed(CommitRecord { database, xid: Some(database), lsn: Lsn(lsn) });
+    }
+    ledger.scanned = Some(Lsn(30));
+    ledger.track([].into_iter(), false);
+    assert_eq!((ledger.limit().flush, ledger.unreplicated().count()), (Lsn(20), 1));
+    ledger.release_ended(Lsn(30), |_| false);
+    assert_eq!(ledger.limit().flush, Lsn(30));
 }

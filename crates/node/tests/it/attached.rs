@@ -81,6 +81,12 @@ async fn a_server_that_fits_is_used() {
         .sql("create table attached (id serial primary key); insert into attached default values")
         .await;
     assert_eq!(cluster.write_endpoint().value("select count(*) from attached").await, "1");
+    // The agent's check for new databases survives the loss of its session.
+    let commit = "set synchronous_commit = on; update attached set id = id";
+    application.sql(commit).await;
+    let detector = "from pg_stat_activity where application_name = 'synapsedb database detector'";
+    server.server().sql(&format!("select pg_terminate_backend(pid) {detector}")).await;
+    application.sql(commit).await;
     node.stop();
     assert_eq!(
         application.value("select count(*) from attached").await,

@@ -156,6 +156,43 @@ async fn database_commands_reach_all_nodes() {
     assert_eq!(third.rows(NAMES).await, ["store"]);
     assert_eq!(third.in_database("store").value("select count(price) from item").await, "0");
     assert_replicates(&cluster, "store", 102).await;
+    nodes_clone_only_an_identical_template(&cluster).await;
+}
+
+async fn nodes_clone_only_an_identical_template(cluster: &Cluster) {
+    let write = router(cluster, 2);
+    let only_on_third = async |sql: &str| {
+        let store = cluster.node(3).agent_server().in_database("store");
+        store.sql(&format!("set session_replication_role = replica; {sql}")).await;
+    };
+    let clone = async |name: &str, expected: &[&str]| {
+        for node in cluster.nodes() {
+            await_state(node, "store", "suspended").await;
+        }
+        psql(&write, &format!("create database {name} template store"));
+        for (node, expected) in cluster.nodes()[1..].iter().zip(expected) {
+            let sql = "select is_cloned is true from synapsedb.additional_database";
+            assert_eq!(node.agent_server().in_database(name).value(sql).await, *expected, "{name}");
+        }
+    };
+    psql(&write.in_database("store"), "drop materialized view stale");
+    all_show(cluster, "store", "select to_regclass('stale') is null", &["t"]).await;
+    only_on_third("alter table t alter n type int using 7").await;
+    // Background verification may have repaired the third node.
+    clone("other_rows", &["t"]).await;
+    all_show(cluster, "other_rows", "table t", &["2"]).await;
+
+    psql(&write.in_database("store"), "drop table t");
+    only_on_third("create index on note (line)").await;
+    clone("other_schema", &["t", "f"]).await;
+    for (node, id) in cluster.nodes().iter().zip(1..) {
+        let update = format!("update item set price = 1 where id = {id}");
+        node.server().in_database("other_schema").sql(&update).await;
+    }
+    let state = "select sum(price), to_regclass('t') is null, (select count(*) from note),
+        (select count(*) from synapsedb.conflict where table_name = 'item') from item";
+    all_show(cluster, "other_schema", state, &["3|t|2|0"]).await;
+    assert_replicates(cluster, "other_schema", 105).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -271,6 +308,8 @@ async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
 async fn creation_ignores_open_transactions_and_precedes_all_statements() {
     let cluster = cluster().await;
     let (first, write) = (cluster.node(1), router(&cluster, 2));
+    unadopted_database_acknowledges_no_quorum_commit(first).await;
+    cluster.all_show(NAMES, &[]).await;
     let mut open = Vec::new();
     for node in cluster.nodes() {
         let session = node.server().session().await;
@@ -307,6 +346,29 @@ async fn creation_ignores_open_transactions_and_precedes_all_statements() {
     all_show(&cluster, "stuck", "table public.t", &[]).await;
     psql(&write.in_database("stuck"), "insert into public.t values (2)");
     all_show(&cluster, "stuck", "table public.t", &["2"]).await;
+    unadopted_database_acknowledges_no_quorum_commit(first).await;
+}
+
+/// The commit precedes the agent's first survey of the database, whose adoption then fails.
+async fn unadopted_database_acknowledges_no_quorum_commit(node: &Node) {
+    let (agent, early) = (node.agent_server(), node.server().in_database("early"));
+    let blocker = agent.session().await;
+    blocker.rows("begin; lock table synapsedb.database").await.unwrap();
+    node.sql("create database early").await;
+    early.sql("create schema synapsedb; create table public.t (n int)").await;
+    let insert = "set synchronous_commit = on; insert into public.t values (1)";
+    let session = early.session().await;
+    let commit = tokio::spawn(async move { session.rows(insert).await });
+    let waits = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and now() - query_start > '1 s'";
+    eventually("the commit waits or has ended", NOTICED, async || {
+        if commit.is_finished() { Ok(()) } else { agent.shows(waits, &["1"]).await }
+    })
+    .await;
+    blocker.rows("commit").await.unwrap();
+    assert!(commit.await.unwrap().is_err());
+    assert!(early.try_rows(insert).await.is_err());
+    node.sql("set synchronous_commit = on; select pg_logical_emit_message(true, 'test', '')").await;
+    agent.sql("drop database early with (force)").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ use synapsedb_pg::replication::Stream;
 use synapsedb_replica::this_node::scope::Scope;
 use tokio::time::Instant;
 
+use super::new_databases::DatabaseDetector;
 use crate::durability::gate::Gate;
 
 /// More reply requests than this within [`REQUEST_WINDOW`] mean that the server is shutting down.
@@ -23,6 +24,7 @@ pub(super) struct Feedback<'a> {
     durable: Lsn,
     /// Decides how much of that WAL may be reported.
     gate: Gate<'a>,
+    pub(super) detector: Option<DatabaseDetector<'a>>,
     reported: Positions,
     /// Where the stream began. The slot must not move back from there.
     from: Lsn,
@@ -41,6 +43,7 @@ impl<'a> Feedback<'a> {
         Self {
             durable,
             gate,
+            detector: None,
             from: durable,
             spooled: Lsn::ZERO,
             is_only_waiter: false,
@@ -123,11 +126,18 @@ impl<'a> Feedback<'a> {
         read: Lsn,
         is_required: bool,
     ) -> Result<()> {
+        if let Some(detector) = &mut self.detector {
+            detector.check(self.durable, read).await;
+        }
         let positions = self.positions(scope, read);
         if is_required || positions != self.reported {
             self.reported = positions;
             let Positions { flush, apply } = positions;
             stream.confirm(flush, flush, apply).await?;
+            if scope.database.is_main() {
+                let mut ledger = scope.server.ledger.lock();
+                ledger.acknowledged = ledger.acknowledged.max(flush);
+            }
         }
         Ok(())
     }

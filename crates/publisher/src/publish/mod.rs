@@ -10,6 +10,7 @@ mod decoding;
 pub(crate) mod endpoint;
 mod endpoint_ranges;
 mod feedback;
+mod new_databases;
 mod origin;
 mod position;
 mod relations;
@@ -44,6 +45,7 @@ use self::decoding::Decoder;
 pub use self::decoding::{DecodingMode, is_decoding_error};
 use self::endpoint::EndpointMarks;
 use self::feedback::Feedback;
+use self::new_databases::DatabaseDetector;
 use self::origin::StreamOrigin;
 use self::position::StreamPosition;
 use self::relations::RelationCache;
@@ -113,7 +115,7 @@ async fn read(
     if recent.node.database().is_main() {
         settings::suspend_without_slot(&recent.node, &slot).await?;
     }
-    let slot_lsn = bootstrap::ensure_slot(&local, &slot, &tail, writer).await?;
+    let slot_lsn = bootstrap::ensure_slot(&recent.node, &slot, &tail, writer).await?;
     let own = recent.spools.get(recent.node.identity.node);
     let last = own.and_then(|(_, spool)| guard::last(&spool));
     // If the slot is before the spool's last transaction, the WAL must contain that transaction.
@@ -122,6 +124,7 @@ async fn read(
     if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, from, stop).await? {
         return Ok(());
     }
+    let detector = DatabaseDetector::new(&recent.node, slot_lsn).await?;
     recent.node.activity.slot_is_there();
     let mut standby = local.named(recent.node.database().qualify(settings::STANDBY));
     // A walsender reports empty transactions immediately only if its own commits would be synchronous.
@@ -139,6 +142,7 @@ async fn read(
     let decoder = Decoder::new(decoding, texts);
     let mut publisher =
         Publisher::new(recent, durability, writer, stream, decoder, from, expected)?;
+    publisher.feedback.detector = detector;
     publisher.follow(stop).await
 }
 

@@ -15,6 +15,10 @@ $column$;
 create or replace procedure synapsedb.ensure_view(name text, query text)
 language plpgsql set search_path = pg_catalog, pg_temp as $view$
 begin
+    if to_regclass(name) is null then
+        execute format('create view %s as %s', name, query);
+        return;
+    end if;
     execute 'create view synapsedb.candidate_view as ' || query;
     if pg_get_viewdef(to_regclass(name)) is distinct from pg_get_viewdef(to_regclass('synapsedb.candidate_view')) then
         execute format('create or replace view %s as %s', name, query);

@@ -1,6 +1,7 @@
 //! Rebuilds the conflict history from the spools at startup.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -41,7 +42,13 @@ pub async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<(
         recent.rechecks.begin(Vec::new());
         return Ok(());
     }
-    let client = recent.node.sql("history").await?;
+    // Without transactions, no user's table is examined.
+    let is_empty =
+        lives.values().flatten().all(|(spool, _)| *spool.tail_watch().borrow() == Lsn::ZERO);
+    let client = match is_empty {
+        true => recent.node.shared_sql().await?,
+        false => Arc::new(recent.node.sql("history").await?),
+    };
     recent.duplicates.load(&client).await?;
     let mut tables =
         LocalTables { client, known: HashMap::new(), again: false, beaten: Vec::new() };
@@ -103,7 +110,7 @@ struct SpoolPart {
 
 /// A cache of the local tables' unique indexes.
 struct LocalTables {
-    client: Client,
+    client: Arc<Client>,
     known: HashMap<(String, String), (LocalKeys, Vec<ForeignKeyRole>)>,
     /// Whether a table's policy has changed after its writes were read under the previous policy.
     again: bool,

@@ -6,7 +6,6 @@ select (select extversion from pg_catalog.pg_extension where oid = 16383),
     pg_catalog.left(pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(row(
         $1::bigint[],
         pg_catalog.current_setting('server_version_num')::integer / 10000,
-        (select datdba from pg_catalog.pg_database where datname = pg_catalog.current_database()),
         (select pg_catalog.count(*) from member),
         -- The DDL of partially stored tables replaces definition_digests().
         (select pg_catalog.sum(pg_catalog.hashtext(p.prosrc)) from member m join pg_catalog.pg_proc p on p.oid = m.objid

@@ -30,6 +30,8 @@ pub struct SharedServer {
     pub ledger: Mutex<CommitLedger>,
     /// Notifies the main database's publisher when the ledger's limit or `awaited` has changed.
     pub changed: Notify,
+    /// Requests a survey of the databases, because an unknown one holds back the acknowledgment of commits.
+    pub found_database: Notify,
     /// The end of the latest commit in an additional database whose session is expected to wait.
     pub(crate) awaited: AtomicU64,
     /// Whether an additional database has orphans or has lost its slot, so that the node must not serve clients.

@@ -19,7 +19,8 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client;
 use tokio::time::{sleep, timeout};
 
-use super::instances::{Manager, POLL, WAIT_MAX};
+use super::entry::Entry;
+use super::instances::{IDLE_MIN, Manager, POLL, WAIT_MAX};
 
 const SERVICE: &str = "databases.command";
 /// How long a statement waits for a node to create, rename or drop the database.
@@ -73,7 +74,7 @@ async fn respond(manager: &Manager, request: Request) -> Result<()> {
         Request::Hold { role, name, is_template } => hold(manager, &role, &name, is_template).await,
         Request::CheckSequences(id) => match manager.entry(id).instance() {
             Some(instance) => {
-                manager.entry(id).forget_use();
+                manager.entry(id).note_copy();
                 instance.replication.parts.sequences.check_now().await
             }
             None => Ok(()),
@@ -128,39 +129,53 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
         return Ok(());
     }
     let Some(id) = await_agreement(manager, name, |_| true).await? else { return Ok(()) };
-    let (entry, started) = (manager.entry(id), Instant::now());
-    if is_template && entry.state.lock().holds.is_empty() {
-        manager.catch_up(Some(id), TIMEOUT).await?;
-        if let Some(instance) = entry.instance() {
-            let client = instance.replication.shared_sql().await?;
-            let is_complete =
-                client.query("select from synapsedb.placement", &[]).await?.is_empty();
-            ensure!(
-                is_complete,
-                "a database with partially stored tables cannot be a template; copy it with pg_dump"
-            );
+    let entry = manager.entry(id);
+    let _preparing = entry.preparing.lock().await;
+    if is_template {
+        if entry.state.lock().holds.is_empty() {
+            prepare_template(manager, &entry).await?;
         }
-        // Every node with recent writes has a running instance now.
-        for node in manager.running_peers() {
-            let request = Request::CheckSequences(id);
-            let checked =
-                manager.cluster.peers.call_json::<()>(node, SERVICE, &request, TIMEOUT).await;
-            if manager.running_peers().into_iter().any(|running| running == node) {
-                checked.with_context(|| format!("could not check the sequences on node {node}"))?;
-            }
-        }
-        manager.catch_up(Some(id), TIMEOUT).await?;
+        entry.note_copy();
     }
-    entry.forget_use();
-    entry.state.lock().holds.push(Instant::now());
-    manager.fresh_survey(TIMEOUT).await?;
-    while entry.instance().is_some() || entry.state.lock().is_changing {
+    entry.state.lock().used = None;
+    manager.hold(&entry, TIMEOUT).await
+}
+
+/// Applies the rows and the sequence ranges of all nodes.
+async fn prepare_template(manager: &Manager, entry: &Entry) -> Result<()> {
+    let id = entry.id;
+    if entry.is_copy_expected() && !entry.is_used_within(IDLE_MIN) {
+        // Otherwise a series of copies would restart the replication too often for a suspension.
+        let started = Instant::now();
+        while manager.is_active(id) && started.elapsed() < IDLE_MIN {
+            sleep(POLL).await;
+        }
+    }
+    let was_suspended = !manager.is_active(id);
+    manager.catch_up(Some(id), TIMEOUT).await?;
+    if let Some(instance) = entry.instance() {
+        let client = instance.replication.shared_sql().await?;
+        let is_complete = client.query("select from synapsedb.placement", &[]).await?.is_empty();
         ensure!(
-            started.elapsed() < TIMEOUT && !entry.state.lock().holds.is_empty(),
-            "its replication has not stopped"
+            is_complete,
+            "a database with partially stored tables cannot be a template; copy it with pg_dump"
         );
-        sleep(POLL).await;
     }
+    if was_suspended && !manager.is_active(id) {
+        return Ok(());
+    }
+    // Every node with recent writes has a running instance now.
+    for node in manager.running_peers() {
+        let request = Request::CheckSequences(id);
+        let checked = manager.cluster.peers.call_json::<()>(node, SERVICE, &request, TIMEOUT).await;
+        if manager.running_peers().contains(&node) {
+            checked.with_context(|| format!("could not check the sequences on node {node}"))?;
+        }
+    }
+    let target = manager.catch_up(Some(id), TIMEOUT).await?;
+    // A node that still lags cannot clone its own template.
+    let peers = manager.running_peers().into_iter();
+    join_all(peers.map(|node| manager.reach(node, &target, IDLE_MIN)).collect::<Vec<_>>()).await;
     Ok(())
 }
 

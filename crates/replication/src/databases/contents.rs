@@ -5,10 +5,12 @@
 //! all roles may create objects in all schemas.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use synapsedb_cluster::postgres;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
@@ -17,11 +19,14 @@ use synapsedb_pg::sql::script;
 use synapsedb_pg::sql::script::{Kind, ScriptStatement};
 use tokio::time::timeout;
 
+use super::entry::Definitions;
 use super::instances::Manager;
 use crate::lifecycle::catalog::ServerDatabase;
 
 /// Writers wait during a dump, and one of them could hold a lock that the dump needs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(600);
+/// How many statements one query puts into the stream.
+const BATCH_STATEMENTS: usize = 200;
 const PRE_DATA: &str = "--section=pre-data";
 const POST_DATA: &str = "--section=post-data";
 
@@ -30,13 +35,77 @@ pub(super) async fn publish(
     manager: &Manager,
     database: &ServerDatabase,
     client: &Client,
+    template: Option<DatabaseId>,
 ) -> Result<()> {
+    manager.entry(database.id).state.lock().summary = None;
     client.batch_execute("begin; set local lock_timeout = '500ms'").await?;
     let start: Lsn = client
         .query_one("select synapsedb.begin_database_copy()", &[])
         .await?
         .get::<_, &str>(0)
         .parse()?;
+    let definitions = definitions(manager, database, client, template).await?;
+    if template.is_some()
+        && let Some(digest) = digest(client, &definitions).await?
+    {
+        let sequences = client.query_one("select synapsedb.sequence_states()::text", &[]).await?;
+        manager.entry(database.id).state.lock().summary = Some((digest, sequences.get(0)));
+    }
+    let [before, after] = Arc::unwrap_or_clone(definitions);
+    let mut copy = SchemaCopy::default();
+    if client.query_one("select to_regnamespace('public') is not null", &[]).await?.get(0) {
+        copy.deferred.push(("REVOKE", "revoke create on schema public from public".to_owned()));
+    }
+    for statement in before {
+        copy.statement(statement);
+    }
+    copy.flush(client).await?;
+    client.batch_execute("select synapsedb.copy_database_rows()").await?;
+    copy.role = None;
+    for statement in after {
+        copy.statement(statement);
+    }
+    for (tag, text) in std::mem::take(&mut copy.deferred) {
+        copy.queue(tag, &text, None, None);
+    }
+    copy.flush(client).await?;
+    client.batch_execute("select synapsedb.end_database_copy()").await?;
+    // The spool must not be ahead of the WAL after a crash.
+    manager.node().shared_sql().await?.query(postgres::FLUSH_WAL, &[]).await?;
+    let mut spool = manager.own_spool(database.id)?;
+    spool.checkpoint(start, &VersionVector::new())?;
+    spool.sync().await?;
+    Ok(client.batch_execute("commit").await?)
+}
+
+/// Dumps the definitions, unless an earlier copy of the template had the same catalogs.
+pub(super) async fn definitions(
+    manager: &Manager,
+    database: &ServerDatabase,
+    client: &Client,
+    template: Option<DatabaseId>,
+) -> Result<Arc<Definitions>> {
+    const FINGERPRINT: &str = "select synapsedb.catalog_fingerprint()";
+    let Some(template) = template.map(|id| manager.entry(id)) else {
+        return dump_definitions(manager, database, client).await;
+    };
+    let fingerprint: String = client.query_one(FINGERPRINT, &[]).await?.get(0);
+    let mut cache = template.definitions.lock().await;
+    if let Some((_, definitions)) = cache.as_ref().filter(|(known, _)| *known == fingerprint) {
+        return Ok(definitions.clone());
+    }
+    let definitions = dump_definitions(manager, database, client).await?;
+    if client.query_one(FINGERPRINT, &[]).await?.get::<_, &str>(0) == fingerprint {
+        *cache = Some((fingerprint, definitions.clone()));
+    }
+    Ok(definitions)
+}
+
+async fn dump_definitions(
+    manager: &Manager,
+    database: &ServerDatabase,
+    client: &Client,
+) -> Result<Arc<Definitions>> {
     let is_empty: bool = client.query_one(include_str!("sql/is_empty.sql"), &[]).await?.get(0);
     let (before, after) = match manager.node().postgres.binaries() {
         Ok(binaries) if is_empty => {
@@ -49,33 +118,20 @@ pub(super) async fn publish(
         Err(_) if is_empty => (Vec::new(), Vec::new()),
         Err(error) => return Err(error.context("could not find pg_dump")),
     };
-    let mut copy =
-        SchemaCopy { client, role: None, settings: BTreeMap::new(), deferred: Vec::new() };
-    if client.query_one("select to_regnamespace('public') is not null", &[]).await?.get(0) {
-        copy.deferred.push(("REVOKE", "revoke create on schema public from public".to_owned()));
-    }
-    for statement in before {
-        copy.statement(statement).await?;
-    }
-    client.batch_execute("select synapsedb.copy_database_rows()").await?;
-    copy.role = None;
-    for statement in after {
-        copy.statement(statement).await?;
-    }
-    for (tag, text) in &copy.deferred {
-        copy.send(tag, text, None, None).await?;
-    }
-    client.batch_execute("select synapsedb.end_database_copy()").await?;
-    // The spool must not be ahead of the WAL after a crash.
-    manager.node().shared_sql().await?.query(postgres::FLUSH_WAL, &[]).await?;
-    let mut spool = manager.own_spool(database.id)?;
-    spool.checkpoint(start, &VersionVector::new())?;
-    spool.sync().await?;
-    Ok(client.batch_execute("commit").await?)
+    Ok(Arc::new([before, after]))
 }
 
-struct SchemaCopy<'a> {
-    client: &'a Client,
+/// Identifies the definitions and rows of a database, unless it has contents that a digest does not cover.
+pub(super) async fn digest(client: &Client, definitions: &Definitions) -> Result<Option<String>> {
+    let texts: Vec<_> = definitions.iter().flatten().map(|statement| &*statement.text).collect();
+    let sql = "select synapsedb.contents_digest($1)";
+    Ok(client.query_one(sql, &[&texts.join(";\n")]).await?.get(0))
+}
+
+#[derive(Default)]
+struct SchemaCopy {
+    /// The arguments of the `copy_statement()` calls that have not been sent yet.
+    queued: Vec<serde_json::Value>,
     /// The dump's current session user.
     role: Option<String>,
     settings: BTreeMap<String, String>,
@@ -83,8 +139,8 @@ struct SchemaCopy<'a> {
     deferred: Vec<(&'static str, String)>,
 }
 
-impl SchemaCopy<'_> {
-    async fn statement(&mut self, statement: ScriptStatement) -> Result<()> {
+impl SchemaCopy {
+    fn statement(&mut self, statement: ScriptStatement) {
         let ScriptStatement { text, tag, kind, .. } = statement;
         let role = self.role.clone();
         match (&kind, tag) {
@@ -97,14 +153,14 @@ impl SchemaCopy<'_> {
                 ),
                 _ => {}
             },
-            (Kind::Extension { name, .. }, _) => self.send(tag, &text, None, Some(name)).await?,
+            (Kind::Extension { name, .. }, _) => self.queue(tag, &text, None, Some(name)),
             (_, "CREATE SCHEMA") => {
                 let (schema, owner) = (
                     &text["CREATE ".len()..],
                     role.map_or("current_user".to_owned(), |role| quote::ident(&role)),
                 );
-                self.send(tag, &format!("{text} authorization {owner}"), None, None).await?;
-                self.send("GRANT", &format!("grant all on {schema} to public"), None, None).await?;
+                self.queue(tag, &format!("{text} authorization {owner}"), None, None);
+                self.queue("GRANT", &format!("grant all on {schema} to public"), None, None);
                 self.deferred.push(("REVOKE", format!("revoke all on {schema} from public")));
             }
             (_, "GRANT" | "REVOKE") if text.contains(" ON SCHEMA ") => {
@@ -119,24 +175,20 @@ impl SchemaCopy<'_> {
             // Event triggers are replicated with the properties of the database.
             _ if tag.ends_with("EVENT TRIGGER") || text.starts_with("COMMENT ON EVENT TRIGGER") => {
             }
-            (_, "ALTER SCHEMA" | "COMMENT") => self.send(tag, &text, None, None).await?,
-            _ => self.send(tag, &text, role.as_deref(), None).await?,
+            (_, "ALTER SCHEMA" | "COMMENT") => self.queue(tag, &text, None, None),
+            _ => self.queue(tag, &text, role.as_deref(), None),
         }
-        Ok(())
     }
 
-    async fn send(
-        &self,
-        tag: &str,
-        text: &str,
-        role: Option<&str>,
-        extension: Option<&str>,
-    ) -> Result<()> {
-        let (sql, settings) = (
-            "select synapsedb.copy_statement($1, $2, $3, $4, $5::text::jsonb)",
-            serde_json::to_string(&self.settings)?,
-        );
-        self.client.query_again(sql, &[&tag, &text, &role, &extension, &settings]).await?;
+    fn queue(&mut self, tag: &str, text: &str, role: Option<&str>, extension: Option<&str>) {
+        self.queued.push(serde_json::json!([tag, text, role, extension, self.settings]));
+    }
+
+    async fn flush(&mut self, client: &Client) -> Result<()> {
+        for batch in std::mem::take(&mut self.queued).chunks(BATCH_STATEMENTS) {
+            let batch = serde_json::to_string(batch)?;
+            client.query_again(include_str!("sql/copy_statements.sql"), &[&batch]).await?;
+        }
         Ok(())
     }
 }

@@ -9,13 +9,34 @@ use parking_lot::Mutex;
 use synapsedb_cluster::component::{ApiSurface, LAG_WARNING};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::database::DatabaseId;
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
+use synapsedb_pg::sql::script::ScriptStatement;
 use synapsedb_replica::this_node::ThisNode;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::monitoring;
+
+/// How long after a copy further copies of a template are expected.
+const COPY_EXPECTED: Duration = Duration::from_secs(30);
+/// The idle time after which such a template is suspended.
+const TEMPLATE_IDLE: Duration = Duration::from_millis(500);
+
+/// The statements of `pg_dump` that precede and follow the rows.
+pub(super) type Definitions = [Vec<ScriptStatement>; 2];
+
+/// The results of `contents_digest()` and `sequence_states()`.
+pub(super) type ContentsSummary = (String, String);
+
+/// A database that another node is about to register.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) creator: NodeId,
+    pub(super) options: String,
+    pub(super) template: Option<DatabaseId>,
+}
 
 /// The running components of a database.
 pub(super) struct Instance {
@@ -65,6 +86,10 @@ pub(super) struct Entry {
     pub(super) is_ready: AtomicBool,
     /// The ends of its spools while no instance has them open; absent until they have been read.
     pub(super) tails: Mutex<Option<VersionVector>>,
+    /// The catalog fingerprint and the definitions of the last copy of this template.
+    pub(super) definitions: tokio::sync::Mutex<Option<(String, Arc<Definitions>)>>,
+    /// Locked while it is prepared for a copy, so that concurrent copies share the work.
+    pub(super) preparing: tokio::sync::Mutex<()>,
     pub(super) state: Mutex<EntryState>,
 }
 
@@ -75,8 +100,11 @@ pub(super) struct EntryState {
     users: usize,
     /// When each of the commands began that need the agent's sessions closed.
     pub(super) holds: Vec<Instant>,
-    /// The options of a database that another node is about to register.
-    pub(super) announced: Option<String>,
+    /// When it was last used as a template.
+    copied: Option<Instant>,
+    pub(super) announced: Option<Announcement>,
+    /// Describes the initial contents, if this node has published them and the others can clone them.
+    pub(super) summary: Option<ContentsSummary>,
     /// Whether an operation of the agent is in progress.
     pub(super) is_changing: bool,
     /// Whether this process has installed the internal schema.
@@ -115,8 +143,13 @@ impl Entry {
     }
 
     /// Lets a template be suspended early, because each further copy would stop and restart its replication.
-    pub(super) fn forget_use(&self) {
-        self.state.lock().used = None;
+    pub(super) fn note_copy(&self) {
+        let mut state = self.state.lock();
+        (state.used, state.copied) = (None, Some(Instant::now()));
+    }
+
+    pub(super) fn is_copy_expected(&self) -> bool {
+        self.state.lock().copied.is_some_and(|copied| copied.elapsed() < COPY_EXPECTED)
     }
 
     pub(super) fn begin_use(self: &Arc<Self>) -> InUse {
@@ -125,6 +158,7 @@ impl Entry {
     }
 
     pub(super) fn is_used_within(&self, period: Duration) -> bool {
+        let period = if self.is_copy_expected() { TEMPLATE_IDLE } else { period };
         let state = self.state.lock();
         state.users > 0 || state.used.is_some_and(|used| used.elapsed() < period)
     }

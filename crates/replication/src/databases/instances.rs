@@ -278,6 +278,34 @@ impl Manager {
         }
     }
 
+    /// Waits briefly until the slot of a suspended database has passed the agent's own commits, which would otherwise
+    /// count as unread and resume the database.
+    pub(super) async fn await_parked(&self, entry: &Entry) {
+        let started = Instant::now();
+        let is_done = || {
+            let (has_instance, state) = (entry.instance().is_some(), entry.state.lock());
+            !state.holds.is_empty() || !has_instance && state.is_parked && !state.is_changing
+        };
+        while !self.is_active(entry.id) && !is_done() && started.elapsed() < IDLE_MIN {
+            sleep(POLL).await;
+        }
+    }
+
+    /// Closes the agent's sessions in a database until the caller removes the hold, or the hold expires.
+    pub(super) async fn hold(&self, entry: &Entry, limit: Duration) -> Result<()> {
+        let started = Instant::now();
+        entry.state.lock().holds.push(started);
+        self.fresh_survey(limit).await?;
+        while entry.instance().is_some() || entry.state.lock().is_changing {
+            ensure!(
+                started.elapsed() < limit && !entry.state.lock().holds.is_empty(),
+                "its replication has not stopped"
+            );
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
     pub(super) fn wake_unless_running(&self, entry: &Entry) {
         if entry.instance().is_none() {
             self.wake.notify_one();

@@ -4,11 +4,13 @@
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
 //! **Layers:** `entry` · `survey` ← `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
-//! `status` · `wal_watch` ← `commands` · `metrics` · `steps` ← `admission` ← `handle` · `suspension` ← `api` · `task`
+//! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` ← `handle` · `suspension` ←
+//! `api` · `task`
 
 mod admission;
 mod api;
 mod archive_hold;
+mod clones;
 mod commands;
 mod contents;
 mod entry;
@@ -60,7 +62,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
         runtime: tokio::runtime::Handle::current(),
     });
     admission::serve(&manager);
-    steps::serve(&manager);
+    clones::serve(&manager);
     commands::serve(&manager);
     positions::serve(&manager);
     reports::serve(&manager);

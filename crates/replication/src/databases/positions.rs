@@ -129,6 +129,9 @@ impl Manager {
 
     /// Waits until the local commits are in their spools.
     async fn publish(&self, publishing: Publishing) -> Result<()> {
+        if let Publishing::One(id) = publishing {
+            self.await_parked(&self.entry(id)).await;
+        }
         let (survey, state) = (self.fresh_survey(WAIT_MAX).await?, self.state());
         if !survey.databases.iter().any(Observed::is_replicated) {
             return Ok(());
@@ -150,7 +153,7 @@ impl Manager {
         let started = Instant::now();
         for (id, positions) in target {
             let entry = self.entry(*id);
-            let _in_use = entry.begin_use();
+            let mut in_use = None;
             while self.lacks(*id, positions) && !self.state().databases.dropped.contains(id) {
                 let problem =
                     entry.problem().map(|problem| format!(": {problem}")).unwrap_or_default();
@@ -159,7 +162,10 @@ impl Manager {
                     "database \"{}\" has not caught up{problem}",
                     self.name_of(*id)
                 );
-                self.wake_unless_running(&entry);
+                if in_use.is_none() {
+                    in_use = Some(entry.begin_use());
+                    self.wake_unless_running(&entry);
+                }
                 sleep(POLL).await;
             }
         }

@@ -204,7 +204,8 @@ fn has_work(entry: &Entry, instance: &Instance) -> bool {
         entry.touch();
     }
     let has_ended_terms = node.raft.state().terms.ended().next().is_some();
-    instance.started.elapsed() < if has_ended_terms { WAIT_MAX } else { IDLE_MIN }
+    has_ended_terms && instance.started.elapsed() < WAIT_MAX
+        || !entry.is_copy_expected() && instance.started.elapsed() < IDLE_MIN
         || *node.scope.is_sharded.lock() == Some(true)
         || !recent.terms.is_checked()
         || instance.defect().is_some()

@@ -9,6 +9,7 @@ use synapsedb_cluster::postgres;
 use synapsedb_cluster::postgres::prepared;
 use synapsedb_core::database::reconcile::{Phase, Step};
 use synapsedb_core::database::{Change, DatabaseId};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
 use synapsedb_core::version::VersionVector;
@@ -18,9 +19,10 @@ use synapsedb_replica::bootstrap;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
+use super::entry::Announcement;
 use super::instances::{Manager, POLL, WAIT_MAX};
 use super::survey::{Observed, Survey, read_limits};
-use super::{contents, wal_watch};
+use super::{clones, contents, wal_watch};
 use crate::lifecycle::catalog::ServerDatabase;
 use crate::lifecycle::removal;
 
@@ -30,18 +32,8 @@ const RECORD: &str = include_str!("sql/record.sql");
 const FORGET: &str = include_str!("sql/forget.sql");
 pub(super) const DROP_SLOT: &str = include_str!("../lifecycle/sql/drop_slot.sql");
 const OPTIONS: &str = include_str!("sql/options.sql");
-const ANNOUNCE: &str = "databases.announce";
 /// How long a database that was created in advance is kept without being registered.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(60);
-
-pub(super) fn serve(manager: &Arc<Manager>) {
-    let peers = &manager.cluster.peers;
-    peers.serve_json(ANNOUNCE, manager, async |manager, _, (id, options): (DatabaseId, String)| {
-        manager.entry(id).state.lock().announced = Some(options);
-        manager.wake.notify_one();
-        Ok(())
-    });
-}
 
 /// Records that a local database is to be adopted, or is not replicated.
 pub(super) async fn record_new(client: &Client, name: &str, adopts: bool) -> Result<()> {
@@ -62,17 +54,17 @@ pub(super) async fn run(
         let state = manager.state();
         let database =
             state.databases.existing.get(&id).context("the database has been dropped")?;
-        return create(manager, id, &database.options).await;
+        return create(manager, id, &database.options, None).await;
     };
     let client = &*match step {
-        Step::Adopt | Step::Register => manager.node().shared_sql().await?,
+        Step::Adopt | Step::Register | Step::PublishDrop => manager.node().shared_sql().await?,
         _ => Arc::new(manager.node().sql("databases").await?),
     };
     let (name, database) = (found.name(), &manager.database(id, found.name()));
     match step {
         Step::Adopt => {
-            announce(manager, id, client.query_one_again(OPTIONS, &[&found.oid]).await?.get(0));
-            adopt(manager, database).await?;
+            let options = client.query_one_again(OPTIONS, &[&found.oid]).await?;
+            adopt(manager, database, options.get(0)).await?;
             client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
         }
         Step::Register => {
@@ -123,21 +115,12 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Lets the other nodes create the database during its adoption. A node that misses this creates it afterward.
-fn announce(manager: &Manager, id: DatabaseId, options: &str) {
-    if manager.entry(id).state.lock().failure.is_some() {
-        return;
-    }
-    for node in manager.running_peers() {
-        let (peers, request) = (manager.cluster.peers.clone(), (id, options.to_owned()));
-        tokio::spawn(
-            async move { peers.call_json::<()>(node, ANNOUNCE, &request, WAIT_MAX).await },
-        );
-    }
-}
-
-async fn adopt(manager: &Manager, database: &ServerDatabase) -> Result<()> {
-    let (client, started) = (set_up(manager, database).await?, Instant::now());
+async fn adopt(manager: &Manager, database: &ServerDatabase, options: &str) -> Result<()> {
+    let client = begin_set_up(manager, database).await?;
+    let template = clones::template_of(manager, &client).await?;
+    clones::announce(manager, database.id, options, template);
+    end_set_up(manager, &client, database.id).await?;
+    let started = Instant::now();
     let mut older: Option<Vec<String>> = None;
     while older.as_ref().is_none_or(|older| !older.is_empty()) {
         ensure!(started.elapsed() < WAIT_MAX, "a transaction in the database has not ended");
@@ -148,41 +131,78 @@ async fn adopt(manager: &Manager, database: &ServerDatabase) -> Result<()> {
             client.query_one(include_str!("sql/older_writers.sql"), &[]).await?.get(0);
         older.get_or_insert_with(|| running.clone()).retain(|xid| running.contains(xid));
     }
-    contents::publish(manager, database, &client).await
+    contents::publish(manager, database, &client, template).await
 }
 
-/// Creates an empty database under a temporary name, so that no client writes before its slot exists.
-/// Unless the database is registered in time, the next step drops it.
-pub(super) async fn create(manager: &Manager, id: DatabaseId, options: &str) -> Result<()> {
+pub(super) async fn create_in_advance(
+    manager: &Manager,
+    id: DatabaseId,
+    announced: &Announcement,
+) -> Result<()> {
+    let source = announced.template.map(|template| (announced.creator, template));
+    match create(manager, id, &announced.options, source).await {
+        // The next step replaces the clone.
+        Err(error) if source.is_some() => {
+            let name = manager.name_of(id);
+            tracing::info!(
+                "could not clone database \"{name}\", copying it from the stream: {error:#}"
+            );
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Creates a database under a temporary name, so that no client writes before its slot exists.
+/// Unless the database is registered in time, the next step drops it. `source` names the creator and the template of
+/// a clone.
+async fn create(
+    manager: &Manager,
+    id: DatabaseId,
+    options: &str,
+    source: Option<(NodeId, DatabaseId)>,
+) -> Result<()> {
     let (client, name) =
         (&manager.node().sql("databases").await?, format!("{TEMPORARY_PREFIX}{id}"));
     if manager.last_survey().named(&name).is_some() {
         drop_database(client, &name).await?;
     }
     forget(manager, client, id).await?;
-    client
-        .batch_execute(&format!(
-            "create database {name} template template0 connection limit 0 {options}"
-        ))
-        .await?;
+    let statement = format!("create database {name} connection limit 0 {options}");
+    match source {
+        Some((_, template)) => clones::copy(manager, client, &statement, template).await?,
+        None => client.batch_execute(&format!("{statement} template template0")).await?,
+    }
     client.execute(RECORD, &[&name, &id.0, &"creating"]).await?;
-    set_up(manager, &manager.database(id, &name))
-        .await?
-        .batch_execute(include_str!("sql/expect_contents.sql"))
-        .await?;
+    let database = manager.database(id, &name);
+    let inside = begin_set_up(manager, &database).await?;
+    end_set_up(manager, &inside, id).await?;
+    inside.batch_execute(include_str!("sql/expect_contents.sql")).await?;
+    let mut clone = None;
+    if let Some((creator, template)) = source {
+        let definitions =
+            contents::definitions(manager, &database, &inside, Some(template)).await?;
+        let digest = contents::digest(&inside, &definitions).await?;
+        clone =
+            Some((creator, digest.context("the template has objects that cannot be compared")?));
+    }
     let mut states = manager.cluster.raft.watch();
     let is_registered = |state: &Arc<ClusterState>| state.databases.existing.contains_key(&id);
     let is_decided =
         |state: &Arc<ClusterState>| is_registered(state) || state.databases.dropped.contains(&id);
     drop(timeout(REGISTRATION_WAIT, states.wait_for(is_decided)).await);
     if is_registered(&manager.state()) {
+        if let Some((creator, digest)) = clone {
+            clones::accept(manager, &inside, id, creator, &digest).await?;
+        }
+        drop(inside);
         client.execute(RECORD, &[&name, &id.0, &"replicated"]).await?;
     }
     Ok(())
 }
 
-/// Creates the internal schema, the slot and the spool, which starts after the installation.
-async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> {
+/// Checks the preconditions of replication, and begins the transaction of the installation.
+async fn begin_set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> {
     let (node, id) = (manager.node(), database.id);
     let client = client::connect(&database.config).await?;
     client.query(DROP_SLOT, &[&manager.slot(id)]).await?;
@@ -197,20 +217,25 @@ async fn set_up(manager: &Manager, database: &ServerDatabase) -> Result<Client> 
     }
     files::remove(&manager.spool_dir(id))?;
     client.batch_execute(include_str!("sql/begin_install.sql")).await?;
-    bootstrap::install(&client, node, id, true).await?;
+    Ok(client)
+}
+
+/// Creates the internal schema, the slot and the spool, which starts after the installation.
+async fn end_set_up(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
+    bootstrap::install(client, manager.node(), id, true).await?;
     client
         .batch_execute(&quote::fill(
             include_str!("sql/end_install.sql"),
             &[("id", &id.to_string())],
         ))
         .await?;
-    create_slot(manager, &client, id).await?;
+    create_slot(manager, client, id).await?;
     let installed = client.query_one(postgres::FLUSH_WAL, &[]).await?.get::<_, &str>(0).parse()?;
     let mut spool = manager.own_spool(id)?;
     spool.checkpoint(installed, &VersionVector::new())?;
     spool.sync().await?;
     manager.entry(id).state.lock().is_installed = true;
-    Ok(client)
+    Ok(())
 }
 
 /// A new slot waits for the write transactions of all databases. If one stays open, the main database's slot is copied
@@ -234,7 +259,10 @@ async fn create_slot(manager: &Manager, client: &Client, id: DatabaseId) -> Resu
 }
 
 async fn drop_database(client: &Client, name: &str) -> Result<()> {
-    prepared::roll_back(client.config(), |transaction| transaction.database == name).await?;
+    let has_prepared = "select from pg_prepared_xacts where database = $1::text";
+    if !client.query(has_prepared, &[&name]).await?.is_empty() {
+        prepared::roll_back(client.config(), |transaction| transaction.database == name).await?;
+    }
     let quoted = quote::ident(name);
     if client.query_opt(include_str!("sql/is_template.sql"), &[&name]).await?.is_some() {
         client.batch_execute(&format!("alter database {quoted} is_template false")).await?;

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use anyhow::Result;
 use synapsedb_core::database::capacity::Limit;
+use synapsedb_core::database::commits::CommitLedger;
 use synapsedb_core::database::reconcile::{LocalDatabase, Phase, Step};
 use synapsedb_core::database::{DatabaseId, reconcile};
 use synapsedb_core::lsn::Lsn;
@@ -44,6 +45,8 @@ pub(super) struct Survey {
     /// Absent before the first survey.
     pub(super) started: Option<Instant>,
     pub(super) databases: Vec<Observed>,
+    /// The OIDs of the main database and of re-created built-in databases.
+    fixed: Vec<u32>,
     /// The end of the WAL, if there is an additional database.
     pub(super) wal: Lsn,
 }
@@ -52,6 +55,10 @@ impl Survey {
     pub(super) async fn read(node: &ThisNode, client: &Client) -> Result<Self> {
         let mut survey = Self { started: Some(Instant::now()), ..Self::default() };
         for row in client.query_again(include_str!("sql/survey.sql"), &[]).await? {
+            if row.get("is_fixed") {
+                survey.fixed.push(row.get("oid"));
+                continue;
+            }
             let phase = match row.get::<_, Option<&str>>("phase") {
                 None => Phase::Unknown,
                 Some("adopting") => Phase::Adopting,
@@ -104,6 +111,20 @@ impl Survey {
             }
         }
         Ok(())
+    }
+
+    /// Sets the databases whose commits are held. A local database remains exempt until its adoption is complete.
+    pub(super) fn update(&self, ledger: &mut CommitLedger) {
+        let (replicated, others): (Vec<_>, Vec<_>) =
+            self.databases.iter().partition(|found| found.is_replicated());
+        let (exempt, unadopted): (Vec<_>, Vec<_>) = others.into_iter().partition(|found| {
+            found.local.phase == Phase::Local
+                || found.local.name.is_none()
+                || ledger.is_exempt(found.oid)
+        });
+        ledger.exempt =
+            exempt.iter().map(|found| found.oid).chain(self.fixed.iter().copied()).collect();
+        ledger.track(replicated.iter().map(|found| found.oid), !unadopted.is_empty());
     }
 
     pub(super) fn get(&self, id: DatabaseId) -> Option<&Observed> {

@@ -15,7 +15,7 @@ use synapsedb_pg::client::Client;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::entry::Entry;
+use super::entry::{Announcement, Entry};
 use super::instances::{IDLE_MIN, Manager, Shortage, WAIT_MAX};
 use super::survey::{Observed, Survey, read_limits};
 use super::{steps, suspension};
@@ -36,8 +36,7 @@ const ENDED_TERMS_MAX: usize = 8;
 #[derive(Debug, PartialEq, Eq)]
 enum Operation {
     Step(Step),
-    /// Creates an announced database with these options.
-    CreateInAdvance(String),
+    CreateInAdvance(Announcement),
     Start,
     Stop,
     Resume,
@@ -71,6 +70,7 @@ pub(super) async fn run(manager: &Arc<Manager>) -> Result<()> {
         tokio::select! {
             () = tick::rest(if is_idle { IDLE_INTERVAL } else { INTERVAL }) => {}
             () = manager.wake.notified() => {}
+            () = manager.node().scope.server.found_database.notified() => {}
             Ok(()) = states.changed() => {}
             // The next decision about this database uses a survey that starts after the operation.
             Some(entry) = reconciler.operations.join_next() => entry?.state.lock().is_changing = false,
@@ -85,9 +85,7 @@ impl Reconciler<'_> {
         let client = node.shared_sql().await?;
         let survey = Arc::new(Survey::read(node, &client).await?);
         let (state, server) = (manager.state(), &node.scope.server);
-        server.ledger.lock().track(
-            survey.databases.iter().filter(|found| found.is_replicated()).map(|found| found.oid),
-        );
+        survey.update(&mut server.ledger.lock());
         server.changed.notify_one();
         server.is_unfit.store(
             manager.instances().iter().any(|instance| instance.defect().is_some()),
@@ -189,7 +187,10 @@ impl Reconciler<'_> {
             let may_start = manager.cluster.raft.has_current_state()
                 && (self.operations.len() < 2 * BACKGROUND_MAX
                     || !matches!(step, Step::Create | Step::Adopt));
-            return may_start.then_some(Operation::Step(step));
+            return may_start.then(|| match announced {
+                Some(announced) if step == Step::Create => Operation::CreateInAdvance(announced),
+                _ => Operation::Step(step),
+            });
         }
         let Some(found) = survey.get(entry.id) else {
             let has_room = self.operations.len() < 2 * BACKGROUND_MAX;
@@ -336,7 +337,9 @@ async fn perform(
             suspension::stop(manager, entry).await?;
             steps::run(manager, entry.id, step, survey).await
         }
-        Operation::CreateInAdvance(options) => steps::create(manager, entry.id, &options).await,
+        Operation::CreateInAdvance(announced) => {
+            steps::create_in_advance(manager, entry.id, &announced).await
+        }
         Operation::Start => match manager.shortage(manager.instances().len(), Demand::Agent) {
             Some(shortage) => Err(Shortage(shortage).into()),
             None => suspension::start(manager, entry, found()?).await,

@@ -18,6 +18,7 @@ begin
 end
 $owner$;
 
+-- The apply workers recognize the first and the last statement of a copy by their texts.
 -- Excludes DDL and writers. Returns a position that follows every commit that the copy contains.
 create or replace function synapsedb.begin_database_copy() returns text language plpgsql
 set search_path = pg_catalog, pg_temp as $begin$
@@ -101,6 +102,107 @@ begin
 end
 $end$;
 
+-- Whether pg_dump's definitions, contents_digest() and sequence_states() cover everything in the database.
+create or replace function synapsedb.can_be_cloned() returns boolean language plpgsql stable
+set search_path = pg_catalog, pg_temp as $can$
+begin
+    return not (exists (select from pg_largeobject_metadata) or exists (select from synapsedb.distribution)
+        or exists (select from pg_event_trigger where evtname !~ '^!?synapsedb_')
+        or exists (select from pg_index where not indisvalid)
+        or exists (select from pg_class where relpersistence = 'u' and relkind in ('r', 'S') and relnamespace <> 'synapsedb'::regnamespace));
+end
+$can$;
+
+-- Two copies of a template on one server have the same definitions if this value is equal, because a copy keeps the position
+-- and the xmin of each catalog row.
+create or replace function synapsedb.catalog_fingerprint() returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $fingerprint$
+declare
+    catalog regclass;
+    part text;
+    result text := array(select (oid, rolname)::text from pg_authid union all select (oid, spcname)::text from pg_tablespace order by 1);
+begin
+    for catalog in select oid from pg_class
+        where relnamespace = 'pg_catalog'::regnamespace and oid < 16384 and relkind = 'r' and not relisshared
+            and relname not in ('pg_statistic', 'pg_statistic_ext_data', 'pg_largeobject') order by oid
+    loop
+        continue when pg_relation_size(catalog) = 0;
+        execute format('select bit_xor(hashtidextended(ctid, xmin::text::bigint)) from %s', catalog) into part;
+        result := concat(result, ' ', catalog, ' ', part);
+    end loop;
+    return result;
+end
+$fingerprint$;
+
+-- A digest of the given definitions, the versions of the extensions and all copied rows; null unless can_be_cloned().
+create or replace function synapsedb.contents_digest(definitions text) returns text language plpgsql
+set search_path = pg_catalog, pg_temp as $digest$
+declare
+    parts text[] := array(select (extname, extversion)::text from pg_extension where oid <> 16383 order by extname);
+    relation regclass;
+    is_view boolean;
+    role oid;
+    query text;
+    part text;
+begin
+    if not synapsedb.can_be_cloned() then
+        return null;
+    end if;
+    for relation, is_view in select oid, relkind = 'm' from pg_class
+        where oid in (select synapsedb.copied_relations('r') union all select synapsedb.copied_relations('m')) and relispopulated
+        order by oid::regclass::text collate "C"
+    loop
+        role := synapsedb.role_for(array[relation], is_view);
+        query := format('select pg_catalog.sum(pg_catalog.hashtextextended(pg_catalog.concat(row(t.*)) collate pg_catalog."C", 0::bigint))'
+            '::pg_catalog.text from only %s t', relation);
+        if role is null then
+            execute query into part;
+        else
+            select r.digest into part
+            from synapsedb.call_as(role, synapsedb.scan_search_path(relation, null), query, 'digest text') as r (digest text);
+        end if;
+        parts := parts || concat(relation, ' ', part);
+    end loop;
+    return encode(sha256(textsend(definitions || parts::text)), 'hex');
+end
+$digest$;
+
+-- The values of the sequences that have been used, by name.
+create or replace function synapsedb.sequence_states() returns jsonb language plpgsql
+set search_path = pg_catalog, pg_temp as $states$
+declare
+    relation regclass;
+    state record;
+    pairs text[] := '{}';
+begin
+    for relation in select synapsedb.copied_relations('S') loop
+        execute format('select last_value, is_called from %s', relation) into state;
+        if state.is_called or state.last_value <> (pg_sequence_parameters(relation)).start_value then
+            pairs := pairs || array[relation::text, state.last_value::text];
+        end if;
+    end loop;
+    return jsonb_object(pairs);
+end
+$states$;
+
+-- Runs on the other nodes in a copy of their own template that has the creator's contents_digest(). Places the sequences as the
+-- initial transaction would. The apply worker then runs only the first and the last statement of that transaction.
+create or replace function synapsedb.accept_clone(creator integer, sequences jsonb) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $accept$
+declare
+    relation regclass;
+begin
+    for relation in select synapsedb.copied_relations('S') loop
+        perform setval(relation, coalesce((sequences ->> relation::text)::bigint, (pg_sequence_parameters(relation)).start_value),
+            sequences ? relation::text);
+        perform synapsedb.place_sequence_of(relation, creator);
+    end loop;
+    update synapsedb.additional_database set is_cloned = true;
+end
+$accept$;
+
+revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(), synapsedb.contents_digest(text),
+    synapsedb.sequence_states(), synapsedb.accept_clone(integer, jsonb) from public;
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
     synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(),
     synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;

@@ -22,6 +22,8 @@ create table if not exists synapsedb.additional_database (
     -- Whether the initial contents have been put into the stream here, or have arrived from it.
     has_contents boolean not null
 );
+-- Whether this node has copied the initial contents from its own template, and skips their statements in the stream.
+call synapsedb.ensure_column('synapsedb.additional_database', 'is_cloned', 'boolean');
 
 create or replace function synapsedb.is_main_database() returns boolean language sql stable
 return not exists (select from synapsedb.additional_database);

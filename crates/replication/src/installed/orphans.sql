@@ -36,9 +36,4 @@ create table if not exists synapsedb.revert (
     primary key (node, incarnation, transaction_id)
 );
 
-do $grant$
-begin
-    execute (select pg_catalog.format('grant select on synapsedb.orphan to %I', pg_catalog.pg_get_userbyid(datdba))
-        from pg_catalog.pg_database where datname = pg_catalog.current_database());
-end
-$grant$;
+grant select on synapsedb.orphan to pg_database_owner;

@@ -11,6 +11,9 @@ use super::compare::{self, Purpose};
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(600);
 
+/// Test suites drop most of their databases within this time.
+const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
+
 /// Each node waits this much longer than the one before, so that usually only the first coordinates.
 const STAGGER: Duration = Duration::from_secs(2);
 
@@ -28,6 +31,9 @@ const VALID: Duration = Duration::from_secs(3600);
 
 /// Never returns.
 pub(super) async fn run(agent: &Agent) {
+    if !agent.replication.this_node().database().is_main() {
+        sleep(ADDITIONAL_DATABASE_DELAY).await;
+    }
     let (mut retry, mut valid_if_partial) = (RETRY_MIN, VALID_WITH_DIFFERENCES);
     loop {
         wait_until_due(agent, valid_if_partial).await;

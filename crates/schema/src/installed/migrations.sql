@@ -43,12 +43,7 @@ end
 $record$;
 grant execute on function synapsedb.record_migration(integer, text, boolean) to public;
 
-do $grant$
-begin
-    execute (select pg_catalog.format('grant select on synapsedb.migration to %I', pg_catalog.pg_get_userbyid(datdba))
-        from pg_catalog.pg_database where datname = pg_catalog.current_database());
-end
-$grant$;
+grant select on synapsedb.migration to pg_database_owner;
 
 -- How many statements of each script an import has run on this node. Not replicated.
 create table if not exists synapsedb.import_progress (job text, script text, statements bigint not null, primary key (job, script));

@@ -21,6 +21,8 @@ use crate::obsolete::dropped_relations;
 
 /// The minimum pause between two rounds. Further DDL and rows usually follow within it.
 const INTERVAL: Duration = Duration::from_secs(3);
+/// Test suites drop most of their databases within this time.
+const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The OID of each table, and the version from `table_versions.sql`.
@@ -68,6 +70,9 @@ async fn schedule(comparisons: &Comparisons, mut versions: TableVersions) -> Res
         tick::rest(INTERVAL).await;
         if has_ddl {
             queue_changed_tables(comparisons, &mut versions).await?;
+        }
+        if !node.database().is_main() && epoch.elapsed() < ADDITIONAL_DATABASE_DELAY {
+            continue;
         }
         let (state, mut members) = (node.raft.state(), available_members(node));
         members.retain(|member| state.gaps.get(*member, node.database()).is_none());

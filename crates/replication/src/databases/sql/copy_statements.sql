@@ -1,0 +1,3 @@
+-- Puts the statements of the JSON array $1 into the stream.
+select pg_catalog.count(synapsedb.copy_statement(s ->> 0, s ->> 1, s ->> 2, s ->> 3, s -> 4))
+from pg_catalog.jsonb_array_elements($1::text::jsonb) s
