@@ -119,18 +119,31 @@ begin
 end
 $keys$;
 
--- Adds them to a setting for the router, in the formats of a voter. The client can read the setting too, so it lacks the values
+-- Puts them into a setting for the router, in the formats of a voter. The caller can read the setting too, so it lacks the values
 -- that privileges or policies might hide. Without a key, the router reports its violation as a serialization failure.
-create or replace function synapsedb.report_plain_keys(target regclass) returns void language plpgsql
+create or replace function synapsedb.report_plain_keys() returns text language plpgsql
+set search_path = pg_catalog, pg_temp as $invoker$
+begin
+    return set_config('synapsedb.plain_keys', synapsedb.report_plain_keys_as(current_user), true);
+end
+$invoker$;
+
+create or replace function synapsedb.report_plain_keys_as(claimed name) returns text language plpgsql security definer
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set timezone = utc set extra_float_digits = 3
 set bytea_output = hex as $report$
+declare
+    caller constant name := synapsedb.verified_caller(claimed);
+    target regclass;
+    keys text := '';
 begin
-    if has_table_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user)::name, target, 'select') then
-        perform set_config('synapsedb.plain_keys', concat_ws(' ', current_setting('synapsedb.plain_keys'), string_agg(
-            encode(convert_to(nspname || '.' || k.index, 'UTF8'), 'hex') || ':' || encode(convert_to(k.detail, 'UTF8'), 'hex'), ' ')), true)
-        from synapsedb.plain_keys(target) k, pg_class c join pg_namespace n on n.oid = relnamespace
+    for target in select distinct relation from synapsedb.borrowed_row where xid = pg_current_xact_id_if_assigned() loop
+        continue when has_table_privilege(caller, target, 'select') is not true;
+        select concat_ws(' ', keys, string_agg(
+            encode(convert_to(nspname || '.' || k.index, 'UTF8'), 'hex') || ':' || encode(convert_to(k.detail, 'UTF8'), 'hex'), ' '))
+        into keys from synapsedb.plain_keys(target) k, pg_class c join pg_namespace n on n.oid = relnamespace
         where c.oid = target and (is_primary or not exists (select from pg_policy where polrelid = target and polcmd <> '*'));
-    end if;
+    end loop;
+    return keys;
 end
 $report$;
 
@@ -340,6 +353,8 @@ exception when data_exception then
 end
 $fallback$;
 
+-- An earlier version has another result type.
+drop function if exists synapsedb.borrow_as(name, regclass, bigint, text, text);
 create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns jsonb
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $borrow$
 declare
@@ -481,7 +496,6 @@ begin
     perform synapsedb.claim_parents();
     for target in select distinct relation from synapsedb.borrowed_row where xid = pg_current_xact_id() loop
         perform synapsedb.check_index_builds(target), synapsedb.archive_written(target);
-        perform synapsedb.report_plain_keys(target) where current_setting('synapsedb.plain_keys', true) <> '';
         incoming := (synapsedb.local_shards(target)).incoming;
         for keys in
             select array_agg(key) from (select key, row_number() over () as n from synapsedb.borrowed_row
@@ -505,4 +519,4 @@ $keys$;
 
 revoke all on function synapsedb.control_stream(text), synapsedb.write_locally(regclass, text), synapsedb.track_truncate(),
     synapsedb.lend_rows(regclass, bigint, jsonb), synapsedb.require_lent_copies(regclass, bigint, jsonb, text[]),
-    synapsedb.plain_keys(regclass), synapsedb.report_plain_keys(regclass), synapsedb.return_borrowed() from public;
+    synapsedb.plain_keys(regclass), synapsedb.return_borrowed() from public;

@@ -236,7 +236,7 @@ impl Attempt<'_> {
     async fn register(&mut self, gid: &Gid) -> Result<bool, NotPrepared> {
         let sql = include_str!("prepare_global.sql").replace("$1", &literal(gid));
         let statements =
-            &[violation::REQUEST_KEYS, sql.as_str()][usize::from(!self.shards.has_upsert(None))..];
+            &[violation::REQUEST_KEYS, sql.as_str()][usize::from(!self.shards.needs_keys())..];
         if let Some(error) =
             self.server.run_hidden(statements, Ending::Flush, &mut self.responses).await?
         {

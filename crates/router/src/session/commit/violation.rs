@@ -12,8 +12,7 @@ use crate::wire::messages::{self, error_field};
 /// The fields that describe the RAISE statement instead of the violation: context, file, line and routine.
 const LOCATION: &[u8] = b"WFLR";
 /// Makes `prepare_global.sql` return the unique keys that the transaction has written without an upsert.
-pub(super) const REQUEST_KEYS: &str =
-    "select pg_catalog.set_config('synapsedb.plain_keys', ' ', true)";
+pub(super) const REQUEST_KEYS: &str = "select synapsedb.report_plain_keys() is null";
 
 /// Whether the violating key is in a list of `synapsedb.report_plain_keys()`.
 pub(super) fn has_key(failure: &CommitFailure, keys: &str) -> bool {

@@ -119,6 +119,12 @@ impl ShardState {
         upserts.any(|name| name.is_empty() || table.is_none_or(|table| table == name))
     }
 
+    /// Whether the commit must tell the keys of upserts from other keys. A server of release 0.3.0 cannot report them.
+    pub(crate) fn needs_keys(&self) -> bool {
+        let schema = self.catalog.as_ref().and_then(|catalog| catalog.partial.as_ref());
+        self.has_upsert(None) && schema.is_some_and(|schema| schema.is_guarded)
+    }
+
     pub(crate) fn rewritten(&self) -> Option<Vec<u8>> {
         self.message.remote.rewritten.clone()
     }
