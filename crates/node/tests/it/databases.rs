@@ -494,7 +494,9 @@ async fn clean_and_drop(cluster: &Cluster, admin: &Server) {
     inside.sql("insert into note default values").await;
     all_show(cluster, "cleaned", "table note", &["1"]).await;
     let outside = owner.in_database("postgres").session().await;
-    let terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname = $1";
+    // As on one server, the owner may not signal an autovacuum worker or this test's superuser sessions.
+    let terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname = $1
+        and usename is not null and (usename = current_user or application_name <> 'synapsedb-dev')";
     outside.execute(terminate, &[&"cleaned"]).await.unwrap();
     outside.rows("drop database cleaned").await.unwrap();
 }

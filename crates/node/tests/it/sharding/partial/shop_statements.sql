@@ -100,8 +100,10 @@ select count(*) from account where greatest(v, 0) > 0 and 10 / v > 1
 begin ;; update account set v = 1 where v = 0 ;; select count(*) from account where 10 / v > 1 ;; rollback
 begin ;; delete from account where v = 0 ;; update account set v = 3 where 10 / v > 1 ;; select sum(v) from account ;; rollback
 begin ;; update account set v = 0 where v = 1 ;; select count(*) from account where 10 / v > 1 ;; rollback
+-- One server succeeds only if it looks up the account of each kind, so the outer join fixes the join order.
 begin ;; set local enable_hashjoin = off ;; set local enable_mergejoin = off ;; set local enable_seqscan = off ;;
-    select k from kind c join account on k = c.id where c.id % 2 = 1 and note::int > 5 ;; rollback
+    set local enable_material = off ;;
+    select k from kind c left join account on k = c.id and note::int > 5 where c.id % 2 = 1 ;; rollback
 update account set v = 3 where k in (1, 2, 3, 4, 5, 6, 8, 10, 12, 16) and now() is null and note::int > 5
 update account set v = 3 where note::int > 5
 select k from account where note::int > 5
