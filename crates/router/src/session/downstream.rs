@@ -89,10 +89,7 @@ impl ResponseForwarder<'_> {
             }
             let Some(&[tag, a, b, c, d]) = data[at..].first_chunk() else { break };
             let length = u32::from_be_bytes([a, b, c, d]) as usize;
-            let whole = length + 1;
-            if length < 4 {
-                return Err(InvalidLength(length));
-            }
+            let whole = (length >= 4).then_some(length + 1).ok_or(InvalidLength(length))?;
             let first = data.get(at + HEADER_BYTES).copied();
             if let Some(withheld) = self.commit.wrapper.releases(tag, first) {
                 splice.output_at(at).append(withheld);

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use synapsedb_dev::client::Server;
+use synapsedb_dev::client::{Server, Session};
 use synapsedb_dev::differential::generator::{Grammar, Storage, generate};
 use synapsedb_dev::differential::{Expectation, Reference, Step};
 use synapsedb_dev::postgres::{Postgres, major_version, programs};
@@ -47,9 +47,6 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
         .all_show("select count(to_regrole('legacy')) + count(to_regtype('mood'))", &["0"])
         .await;
     source.sql("drop table hashed").await;
-    postgres.server().sql("create database visits owner reader").await;
-    let visits = postgres.server().in_database("visits");
-    visits.sql(include_str!("mutable.sql")).await;
     let expected = [
         "drop them: check same_day of public.visit, index public.daily of public.visit.",
         "other results: column computed of public.visit.",
@@ -57,7 +54,7 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
         "OWNER TO: reader.",
         "lacks: parameter app.key.",
     ];
-    check(&visits, &expected);
+    check(&mutable_source(&postgres).await, &expected);
 
     let advice = report.lines().find_map(|line| line.split_once("CREATE DATABASE name")).unwrap().1;
     cluster
@@ -146,12 +143,7 @@ async fn import_scenario(
         .rows(&include_str!("meet_requirements.sql").replace(":schema", schema))
         .await
         .unwrap();
-    // Some builds store an internal option with each column, next to the user's options.
-    let altered = format!(
-        "create table {schema}_library.altered (id int primary key, v int);
-        alter table {schema}_library.altered alter id type bigint, alter v type text, alter v set (n_distinct = 5)"
-    );
-    application.rows(&altered).await.unwrap();
+    create_altered_table(&application, schema).await;
     let tables = format!(
         "select format('%I.%I', schemaname, tablename) from pg_tables where schemaname = '{schema}'"
     );
@@ -183,11 +175,7 @@ async fn import_scenario(
         let count = format!("select count(*) from {table}");
         assert_eq!(target.rows(&count).await, admin.rows(&count).await.unwrap(), "{table}");
     }
-    let options = format!(
-        "select attname from pg_attribute
-        where attrelid = '{schema}_library.altered'::regclass and 'n_distinct=5' = any (attoptions)"
-    );
-    assert_eq!(target.rows(&options).await, ["v"]);
+    assert_column_option(&target, schema).await;
     assert!(!cutover.contains("Verified 0 rows"), "{started}{cutover}");
     let log = postgres.log();
     assert_eq!(
@@ -196,4 +184,29 @@ async fn import_scenario(
     );
     assert_eq!(admin.rows(REMAINS).await.unwrap(), [""; 0]);
     true
+}
+
+/// A database whose stored values cannot be recomputed.
+async fn mutable_source(postgres: &Postgres) -> Server {
+    postgres.server().sql("create database visits owner reader").await;
+    let visits = postgres.server().in_database("visits");
+    visits.sql(include_str!("mutable.sql")).await;
+    visits
+}
+
+async fn create_altered_table(application: &Session, schema: &str) {
+    // Some builds store an internal option with each column, next to the user's options.
+    let altered = format!(
+        "create table {schema}_library.altered (id int primary key, v int);
+        alter table {schema}_library.altered alter id type bigint, alter v type text, alter v set (n_distinct = 5)"
+    );
+    application.rows(&altered).await.unwrap();
+}
+
+async fn assert_column_option(target: &Server, schema: &str) {
+    let options = format!(
+        "select attname from pg_attribute
+        where attrelid = '{schema}_library.altered'::regclass and 'n_distinct=5' = any (attoptions)"
+    );
+    assert_eq!(target.rows(&options).await, ["v"]);
 }
