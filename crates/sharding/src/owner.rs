@@ -17,8 +17,8 @@ const LEASE_MS: u64 = READ_LEASE.as_millis() as u64;
 /// The end of a lease is not used. That allows for clock drift, and lets a transaction's round start before any DDL
 /// commits, which could wait for the transaction's locks.
 const MARGIN_MS: u64 = 50;
-/// The round of a transaction starts at least this long before the lease ends.
-const ROUND_MARGIN_MS: u64 = 40;
+/// How long the round of a transaction may wait, so that it can serve concurrent transactions too.
+const ROUND_DELAY: Duration = Duration::from_millis(20);
 
 /// The epoch and the version of the shard map.
 pub(crate) type Ownership = (Epoch, u64);
@@ -55,20 +55,6 @@ struct Lease {
     used_ms: u64,
     revoked_ms: u64,
     next_request_ms: u64,
-    /// Up to this time, a new transaction expects concurrent ones.
-    busy_until_ms: u64,
-}
-
-impl Lease {
-    /// How long the round of a new transaction waits. A single client's round overlaps with its work. Concurrent
-    /// transactions instead share the round that the first of their commits starts.
-    fn round_delay(&mut self, now_ms: u64, is_alone: bool) -> Option<Duration> {
-        if !is_alone {
-            self.busy_until_ms = now_ms + LEASE_MS / 2;
-        }
-        (now_ms < self.busy_until_ms)
-            .then(|| Duration::from_millis(self.end_ms.saturating_sub(now_ms + ROUND_MARGIN_MS)))
-    }
 }
 
 impl Owner {
@@ -96,11 +82,9 @@ impl Owner {
     /// Returns what a new transaction's request must wait for, or `None` if a scheduled request will serve it.
     pub(crate) fn schedule(self: &Arc<Self>) -> Option<impl Future<Output = ()> + use<>> {
         let (owner, is_alone) = (self.clone(), Arc::strong_count(&self.transactions) == 1);
-        let delay = self.lease.lock().round_delay(lease_clock_ms(), is_alone);
-        let start = delay.map(|delay| Instant::now() + delay);
-        (start.is_none() || !self.is_scheduled.swap(true, Ordering::SeqCst)).then_some(async move {
-            if let Some(start) = start {
-                tokio::time::sleep_until(start.into()).await;
+        (is_alone || !self.is_scheduled.swap(true, Ordering::SeqCst)).then_some(async move {
+            if !is_alone {
+                tokio::time::sleep(ROUND_DELAY).await;
                 owner.is_scheduled.store(false, Ordering::SeqCst);
             }
         })
@@ -142,18 +126,5 @@ impl Owner {
     pub(crate) fn revoke_lease(&self) {
         let mut lease = self.lease.lock();
         (lease.grant, lease.revoked_ms) = (None, lease_clock_ms());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn concurrent_transactions_delay_their_round_but_not_beyond_the_lease() {
-        let mut lease = Lease { end_ms: 1250, ..Lease::default() };
-        let delays = [(1000, true), (1010, false), (1100, true), (1140, true), (1240, false)]
-            .map(|(now_ms, is_alone)| lease.round_delay(now_ms, is_alone).map(|it| it.as_millis()));
-        assert_eq!(delays, [None, Some(200), Some(110), None, Some(0)]);
     }
 }
