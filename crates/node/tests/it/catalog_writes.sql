@@ -130,6 +130,7 @@ begin
     assert fails('drop role reader', '2BP01');
     update synapsedb.large_object_page set data = 'next';
     assert lo_get(4242) = 'next';
+    set local application_name = synapsedb;
     delete from synapsedb.large_object_page;
     assert lo_get(4242) = '';
     delete from synapsedb.large_object;

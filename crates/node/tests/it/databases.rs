@@ -483,13 +483,23 @@ async fn clean_and_drop(cluster: &Cluster, admin: &Server) {
     forgotten.rows("create table note (id serial primary key)").await.unwrap();
     let listed = "select table_name from information_schema.tables
         where table_type = 'BASE TABLE' and table_schema !~ '^(pg_|information_schema$)'";
+    let tables = "select tablename from pg_tables where schemaname !~ '^(pg_|information_schema$)'";
     for role in [&inside, &admin] {
         assert_eq!(role.rows(listed).await, ["note"]);
+        assert_eq!(role.rows(tables).await, ["note"]);
     }
     for role in ["origin", "replica"] {
-        let sql =
-            format!("set session_replication_role = {role}; truncate note, synapsedb.node cascade");
-        assert_eq!(admin.sqlstate(&sql).await, "42501");
+        for statement in [
+            "alter table synapsedb.node disable trigger all",
+            "alter table synapsedb.node enable trigger all",
+            "alter table synapsedb.large_object disable trigger user",
+            "truncate note, synapsedb.node cascade",
+            "delete from synapsedb.node",
+            "do 'begin delete from synapsedb.sequence; end'",
+        ] {
+            let sql = format!("set session_replication_role = {role}; {statement}");
+            assert_eq!(admin.sqlstate(&sql).await, "42501", "{sql}");
+        }
     }
     inside.sql("insert into note default values").await;
     all_show(cluster, "cleaned", "table note", &["1"]).await;

@@ -65,7 +65,9 @@ async fn what_was_set_aside_counts_as_if_it_had_come_in_time() {
     let (cluster, _turn) = cluster().await;
     let [one, two] = [1, 2].map(|number| cluster.node(number));
     for node in cluster.nodes() {
-        node.agent_server().sql("delete from synapsedb.quarantine").await;
+        node.agent_server()
+            .sql("set application_name = synapsedb; delete from synapsedb.quarantine")
+            .await;
     }
     one.sql(SET_UP).await;
     cluster

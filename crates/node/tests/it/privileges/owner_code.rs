@@ -199,7 +199,8 @@ async fn replaced_prepared_statements_are_not_executed() {
             let applied: usize = node.value(&applied).await.parse().unwrap();
             let quarantined = node.rows("select sqlstate from synapsedb.quarantine").await;
             assert_eq!(quarantined, vec![code; 2 - applied]);
-            only_here(node, "delete from synapsedb.quarantine").await;
+            only_here(node, "set application_name = synapsedb; delete from synapsedb.quarantine")
+                .await;
         }
     }
 }

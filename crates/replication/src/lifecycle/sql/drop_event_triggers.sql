@@ -49,5 +49,6 @@ drop event trigger if exists synapsedb_note_rename;
 drop event trigger if exists synapsedb_acquire_ddl_lock;
 drop event trigger if exists synapsedb_drain_changed;
 drop event trigger if exists synapsedb_drain_dropped;
+drop event trigger if exists synapsedb_protect_triggers;
 drop publication if exists synapsedb;
 drop schema if exists pg_synapsedb cascade
