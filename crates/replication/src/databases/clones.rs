@@ -10,7 +10,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 
-use super::entry::{Announcement, ContentsSummary};
+use super::entry::{Announcement, ContentsSummary, Holder};
 use super::instances::{Manager, WAIT_MAX};
 
 const ANNOUNCE: &str = "databases.announce";
@@ -75,11 +75,12 @@ pub(super) fn announce(
     }
 }
 
-/// Runs `statement`, a `CREATE DATABASE`, with the local template. Its clients are not disturbed.
+/// Runs `statement`, the `CREATE DATABASE` of `id`, with the local template. Its clients are not disturbed.
 pub(super) async fn copy(
     manager: &Manager,
     client: &Client,
     statement: &str,
+    id: DatabaseId,
     template: DatabaseId,
 ) -> Result<()> {
     let (entry, survey) = (manager.entry(template), manager.last_survey());
@@ -89,12 +90,12 @@ pub(super) async fn copy(
     entry.note_copy();
     manager.await_parked(&entry).await;
     let copied = async {
-        manager.hold(&entry, WAIT_MAX).await?;
+        manager.hold(&entry, Holder::NewClone(id), WAIT_MAX).await?;
         let sql = format!("{statement} template {}", quote::ident(found.name()));
         anyhow::Ok(client.batch_execute(&sql).await?)
     };
     let result = copied.await;
-    entry.state.lock().holds.pop();
+    entry.state.lock().release(Holder::NewClone(id));
     result
 }
 

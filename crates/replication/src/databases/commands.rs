@@ -19,7 +19,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client;
 use tokio::time::{sleep, timeout};
 
-use super::entry::Entry;
+use super::entry::{Entry, Holder};
 use super::instances::{IDLE_MIN, Manager, POLL, WAIT_MAX};
 
 const SERVICE: &str = "databases.command";
@@ -85,7 +85,7 @@ async fn respond(manager: &Manager, request: Request) -> Result<()> {
             let found =
                 held.and_then(|held| survey.named(&held).or_else(|| survey.named(names.last()?)));
             if let Some(id) = found.and_then(|found| found.local.id) {
-                manager.entry(id).state.lock().holds.pop();
+                manager.entry(id).state.lock().release(Holder::Command);
             }
             for name in names {
                 complete(manager, name).await?;
@@ -138,7 +138,7 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
         entry.note_copy();
     }
     entry.state.lock().used = None;
-    manager.hold(&entry, TIMEOUT).await
+    manager.hold(&entry, Holder::Command, TIMEOUT).await
 }
 
 /// Applies the rows and the sequence ranges of all nodes.

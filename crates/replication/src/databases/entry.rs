@@ -98,8 +98,7 @@ pub(super) struct EntryState {
     pub(super) used: Option<Instant>,
     /// The number of [`InUse`] guards.
     users: usize,
-    /// When each of the commands began that need the agent's sessions closed.
-    pub(super) holds: Vec<Instant>,
+    pub(super) holds: Vec<Hold>,
     /// When it was last used as a template.
     copied: Option<Instant>,
     pub(super) announced: Option<Announcement>,
@@ -172,5 +171,45 @@ impl Entry {
             .clone()
             .filter(|(count, _)| *count >= REPORTED_FAILURES)
             .map(|(_, error)| error)
+    }
+}
+
+/// Keeps the agent's sessions in a database closed.
+pub(super) struct Hold {
+    pub(super) holder: Holder,
+    pub(super) since: Instant,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    /// A client's statement. The requests of routers do not identify it.
+    Command,
+    /// The creation of this database from the held template.
+    NewClone(DatabaseId),
+}
+
+impl EntryState {
+    /// Removes the holder's latest hold, unless it has expired.
+    pub(super) fn release(&mut self, holder: Holder) {
+        if let Some(index) = self.holds.iter().rposition(|hold| hold.holder == holder) {
+            self.holds.remove(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_keeps_the_holds_of_other_holders() {
+        let [first, second] = [1, 2].map(|id| Holder::NewClone(DatabaseId(id)));
+        let holds =
+            [first, Holder::Command, second].map(|holder| Hold { holder, since: Instant::now() });
+        let mut state = EntryState { holds: holds.into(), ..EntryState::default() };
+        for holder in [first, first, Holder::Command] {
+            state.release(holder);
+        }
+        assert!(state.holds.iter().map(|hold| hold.holder).eq([second]));
     }
 }

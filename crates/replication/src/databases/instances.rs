@@ -24,7 +24,7 @@ use synapsedb_spool as spool;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::entry::{Entry, InUse, Instance};
+use super::entry::{Entry, Hold, Holder, InUse, Instance};
 use super::survey::{Observed, Survey};
 use crate::lifecycle::catalog::ServerDatabase;
 use crate::monitoring;
@@ -292,9 +292,9 @@ impl Manager {
     }
 
     /// Closes the agent's sessions in a database until the caller removes the hold, or the hold expires.
-    pub(super) async fn hold(&self, entry: &Entry, limit: Duration) -> Result<()> {
+    pub(super) async fn hold(&self, entry: &Entry, holder: Holder, limit: Duration) -> Result<()> {
         let started = Instant::now();
-        entry.state.lock().holds.push(started);
+        entry.state.lock().holds.push(Hold { holder, since: started });
         self.fresh_survey(limit).await?;
         while entry.instance().is_some() || entry.state.lock().is_changing {
             ensure!(

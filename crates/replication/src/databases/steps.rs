@@ -170,7 +170,7 @@ async fn create(
     forget(manager, client, id).await?;
     let statement = format!("create database {name} connection limit 0 {options}");
     match source {
-        Some((_, template)) => clones::copy(manager, client, &statement, template).await?,
+        Some((_, template)) => clones::copy(manager, client, &statement, id, template).await?,
         None => client.batch_execute(&format!("{statement} template template0")).await?,
     }
     client.execute(RECORD, &[&name, &id.0, &"creating"]).await?;

@@ -202,7 +202,7 @@ impl Reconciler<'_> {
             // A waiting commit delays those of all databases, and makes the command fail anyway.
             let (holds, limit) =
                 (&mut entry.state.lock().holds, if is_awaited { INTERVAL * 2 } else { WAIT_MAX });
-            holds.retain(|since| since.elapsed() < limit);
+            holds.retain(|hold| hold.since.elapsed() < limit);
             !holds.is_empty()
         };
         match (&instance, &database.suspended) {
