@@ -50,6 +50,19 @@ pub struct Ddl {
     /// The index of a statement that ran with `CONCURRENTLY`, for `synapsedb.run_concurrent_ddl()`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub concurrent: Option<serde_json::Value>,
+    /// Set if the statement begins or ends the initial copy of an additional database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_boundary: Option<CopyBoundary>,
+}
+
+/// Delimits the initial copy of a database. A node that has cloned the database skips everything in between.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyBoundary {
+    /// The first statement.
+    Begin,
+    /// The last statement.
+    End,
 }
 
 impl Ddl {
@@ -299,6 +312,14 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    #[test]
+    fn copy_boundary_reaches_the_peers() {
+        let row = br#"{"tag": "ALTER TABLE", "query": "select 1", "ordinal": 1, "whole": true, "role": "agent",
+            "search_path": "", "settings": {}, "copy_boundary": "end"}"#;
+        let message = SentTexts::default().tell(1, row).unwrap().unwrap();
+        assert_eq!(Ddl::parse(&message).unwrap().copy_boundary, Some(CopyBoundary::End));
+    }
+
     fn ddl(tag: &str, query: &str, ordinal: usize) -> Ddl {
         Ddl {
             tag: tag.into(),
@@ -312,6 +333,7 @@ mod tests {
             settings: None,
             session: BTreeMap::new(),
             concurrent: None,
+            copy_boundary: None,
         }
     }
 

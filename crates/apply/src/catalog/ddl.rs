@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::schema_changes::SchemaChange;
-use synapsedb_ddl::{Ddl, PREFIX as DDL_PREFIX};
+use synapsedb_ddl::{CopyBoundary, Ddl, PREFIX as DDL_PREFIX};
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_pg::{quote, sql};
 use synapsedb_replica::this_node::clock::sql_time;
@@ -14,10 +14,6 @@ use super::{Catalog, description, missing_table};
 use crate::failure::ApplyResult;
 use crate::pipeline::Pipeline;
 use crate::session::{Parameter, Purpose, text};
-
-/// The start of the first statement, and the last statement, of the initial copy of an additional database.
-const COPY_BEGIN: &str = "select synapsedb.set_database_owner(";
-const COPY_END: &str = "update synapsedb.additional_database set has_contents = true";
 
 /// The tables that the open transaction has created.
 #[derive(Default)]
@@ -37,10 +33,10 @@ impl Catalog {
         ddl: &Ddl,
     ) -> ApplyResult<()> {
         let index = pipeline.push_ddl(&ddl.tag);
-        if ddl.query.starts_with(COPY_BEGIN) {
+        if ddl.copy_boundary == Some(CopyBoundary::Begin) {
             pipeline.session.prepare("", include_str!("sql/is_cloned.sql"))?;
             self.ddl.is_cloned = !pipeline.lookup("", &[]).await?.is_empty();
-        } else if ddl.query == COPY_END {
+        } else if ddl.copy_boundary == Some(CopyBoundary::End) {
             self.ddl.is_cloned = false;
         } else if self.ddl.is_cloned {
             return Ok(());

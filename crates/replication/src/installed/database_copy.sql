@@ -18,7 +18,16 @@ begin
 end
 $owner$;
 
--- The apply workers recognize the first and the last statement of a copy by their texts.
+-- Publishes the first ('begin') or the last ('end') statement of a copy, which the other nodes run as the agent.
+create or replace function synapsedb.publish_copy_boundary(boundary text, tag text, statement text) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $boundary$
+begin
+    perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true, 'role', current_user,
+        'search_path', 'pg_catalog, pg_temp', 'settings', json_build_object('synapsedb.ordinary_role', 'false'),
+        'copy_boundary', boundary)::text);
+end
+$boundary$;
+
 -- Excludes DDL and writers. Returns a position that follows every commit that the copy contains.
 create or replace function synapsedb.begin_database_copy() returns text language plpgsql
 set search_path = pg_catalog, pg_temp as $begin$
@@ -29,8 +38,8 @@ begin
     for relation in select synapsedb.copied_relations('r') loop
         execute format('lock table only %s in share mode', relation);
     end loop;
-    perform synapsedb.tell_statement('ALTER DATABASE', format('select synapsedb.set_database_owner(%L)', pg_get_userbyid(datdba)),
-        current_user)
+    perform synapsedb.publish_copy_boundary('begin', 'ALTER DATABASE',
+        format('select synapsedb.set_database_owner(%L)', pg_get_userbyid(datdba)))
     from pg_database where datname = current_database();
     perform synapsedb.tell_statement('DROP SCHEMA', 'drop schema public', current_user) where to_regnamespace('public') is null;
     perform synapsedb.tell_statement('GRANT', 'grant create on schema public to public', current_user)
@@ -98,7 +107,7 @@ begin
     from synapsedb.distributed_tables;
     update synapsedb.additional_database set has_contents = true;
     perform synapsedb.settle_globals(true, false);
-    perform synapsedb.tell_statement('ALTER TABLE', 'update synapsedb.additional_database set has_contents = true', current_user);
+    perform synapsedb.publish_copy_boundary('end', 'ALTER TABLE', 'update synapsedb.additional_database set has_contents = true');
 end
 $end$;
 
@@ -204,5 +213,5 @@ $accept$;
 revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(), synapsedb.contents_digest(text),
     synapsedb.sequence_states(), synapsedb.accept_clone(integer, jsonb) from public;
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
-    synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(),
+    synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(), synapsedb.publish_copy_boundary(text, text, text),
     synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
