@@ -1,11 +1,15 @@
 //! The replication settings: the section `[replication]` of the agent's configuration file.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use synapsedb_core::durability::{Class, OnLostQuorum};
 use synapsedb_core::ids::NodeId;
 use synapsedb_spool as spool;
+
+/// Delays the first background comparisons of an additional database. Test suites drop most of theirs sooner.
+pub const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
 
 /// The limits of replication.
 #[derive(Clone, Debug, Serialize, Deserialize)]

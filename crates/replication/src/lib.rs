@@ -33,7 +33,7 @@ use synapsedb_replica::this_node::user_writes::UserWrites;
 pub use lifecycle::{removal, seed, upgrade};
 pub use monitoring::Handle;
 pub use monitoring::orphan_periods::{OrphanPeriod, WalPoint};
-pub use synapsedb_replica::config::{Config, DurabilityConfig};
+pub use synapsedb_replica::config::{ADDITIONAL_DATABASE_DELAY, Config, DurabilityConfig};
 pub use synapsedb_replica::global::read_leases::READ_LEASE;
 pub use synapsedb_replica::terms::Verdict;
 pub use synapsedb_replica::terms::limit::Pause as ApplyPause;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use synapsedb_replication::ADDITIONAL_DATABASE_DELAY;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::agent::Agent;
@@ -10,9 +11,6 @@ use super::compare::{self, Purpose};
 /// A comparison waits until there has been no DDL for this long, but not longer than the maximum.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(600);
-
-/// Test suites drop most of their databases within this time.
-const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
 
 /// Each node waits this much longer than the one before, so that usually only the first coordinates.
 const STAGGER: Duration = Duration::from_secs(2);

@@ -11,6 +11,7 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::Level;
 use synapsedb_core::verify::Budget;
+use synapsedb_replica::config::ADDITIONAL_DATABASE_DELAY;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::gaps::Table;
 
@@ -21,8 +22,6 @@ use crate::obsolete::dropped_relations;
 
 /// The minimum pause between two rounds. Further DDL and rows usually follow within it.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Test suites drop most of their databases within this time.
-const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The OID of each table, and the version from `table_versions.sql`.
