@@ -67,13 +67,15 @@ async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) ->
     // An interrupted attempt may have closed it.
     fence::open(context, remote).await?;
     fence::refuse_subscriptions(remote).await?;
-    let warning = Logins::read(remote, local).await?.check_cutover()?
-        + &roles::describe_changes(context).await?;
+    Logins::read(remote, local).await?.check_cutover()?;
     step.report(0, 0, "comparing the schemas");
     let check_schema =
         async || if ignores_schema { Ok(()) } else { schema::check_unchanged(context).await };
     check_schema().await?;
     let verified = sessions.verify(step).await?;
+    // Roles can also change during the verification, which reads every row.
+    let warning = Logins::read(remote, local).await?.check_cutover()?
+        + &roles::describe_changes(context).await?;
     check_schema().await?;
     step.report(0, 0, "stopping the writes on the source");
     fence::create(context, remote).await?;

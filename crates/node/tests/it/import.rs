@@ -62,8 +62,10 @@ async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_cha
     differences_prevent_the_cutover(&cluster, source).await;
     assert!(!writer.is_finished());
     source.sql("grant pg_monitor to readers; alter database postgres set app.key = 'x'").await;
+    source.sql("create role late login password 'secret'").await;
     let cutover = cluster.command(&CUTOVER);
-    assert!(cutover.contains("SET \"app.key\", GRANT pg_monitor TO readers.\n"), "{cutover}");
+    let changes = "\"app.key\", ALTER ROLE late, CREATE ROLE late, GRANT pg_monitor TO readers.\n";
+    assert!(cutover.contains(changes), "{cutover}");
 
     let last: i64 = writer.await.unwrap().parse().unwrap();
     for write in [
