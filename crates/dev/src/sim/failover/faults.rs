@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    fn crash(&mut self, node: NodeId, duration_ms: u64) {
+    pub fn crash(&mut self, node: NodeId, duration_ms: u64) {
         self[node].resumes_ms = self.now_ms + duration_ms;
         (self[node].is_down, self[node].memory) = (true, Memory::default());
         self.record(node, Event::Crash, format_args!("{duration_ms} ms"));

@@ -71,10 +71,15 @@ fn random_faults_expose_each_removed_rule() {
     }
 }
 
-/// Asserts that a scripted history of five nodes violates `invariant` if and only if `rule` is removed.
-fn assert_needs(rule: Rule, invariant: Invariant, script: fn(&mut World) -> Result<(), Violation>) {
+/// Asserts that a scripted history violates `invariant` if and only if `rule` is removed.
+fn assert_needs(
+    nodes: u16,
+    rule: Rule,
+    invariant: Invariant,
+    script: fn(&mut World) -> Result<(), Violation>,
+) {
     let violated = |without: Option<Rule>| {
-        let mut world = World::new(0, Config { trace: true, ..config(5, without) });
+        let mut world = World::new(0, Config { trace: true, ..config(nodes, without) });
         world.has_clients = false;
         let result =
             world.run_for(2_000).and_then(|()| script(&mut world)).and_then(|()| world.heal());
@@ -86,7 +91,7 @@ fn assert_needs(rule: Rule, invariant: Invariant, script: fn(&mut World) -> Resu
 
 #[test]
 fn discarded_orphan_is_not_acknowledged_when_its_node_is_the_primary_again() {
-    assert_needs(Rule::RespondInSameEpoch, Invariant::NoLostCommit, |world| {
+    assert_needs(5, Rule::RespondInSameEpoch, Invariant::NoLostCommit, |world| {
         let (primary, leader, router) = (world.voters[0], world.voters[2], world.voters[4]);
         world.raft.leader = leader;
         // The router's cluster state misses both changes of the primary.
@@ -102,7 +107,7 @@ fn discarded_orphan_is_not_acknowledged_when_its_node_is_the_primary_again() {
 
 #[test]
 fn node_that_cannot_reach_the_leader_commits_no_partial_transaction() {
-    assert_needs(Rule::OutlastProposalTimeout, Invariant::NoPartialTransaction, |world| {
+    assert_needs(5, Rule::OutlastProposalTimeout, Invariant::NoPartialTransaction, |world| {
         let (leader, router, node) = (world.raft.leader, world.voters[1], world.voters[2]);
         let duration_ms = PROPOSAL_TIMEOUT_MS + 2_000;
         world[node].rejects_credit = true;
@@ -113,5 +118,34 @@ fn node_that_cannot_reach_the_leader_commits_no_partial_transaction() {
             world.read(router, node);
         }
         Ok(())
+    });
+}
+
+/// Every node receives the whole stream, so the replicas of a shard are simply the three nodes that receive it first.
+#[test]
+fn takeover_finds_a_gapless_stream_after_three_replicas_of_seven_nodes_fail() {
+    assert_needs(7, Rule::AwaitQuorum, Invariant::NoLostCommit, |world| {
+        let nodes = world.voters.clone();
+        let (replicas, witness, lagging) = (&nodes[..3], nodes[3], &nodes[4..]);
+        for replica in replicas {
+            lagging.iter().for_each(|node| world.cut(*replica, *node, 1_000));
+        }
+        lagging.iter().for_each(|node| world.cut(witness, *node, 200));
+        (0..3).for_each(|_| world.write(replicas[1], Class::Quorum));
+        world.run_for(100)?;
+        assert_eq!(world.report.count(Event::QuorumAcknowledged), 3);
+        // Only the replicas receive this transaction, so it must not be acknowledged.
+        replicas.iter().for_each(|replica| world.cut(*replica, witness, 1_000));
+        world.write(replicas[1], Class::Quorum);
+        world.run_for(100)?;
+        let received: Vec<_> = nodes.iter().map(|it| world[*it].received.get(nodes[0]).0).collect();
+        assert_eq!(received, [4, 4, 4, 3, 0, 0, 0]);
+        replicas.iter().for_each(|replica| world.crash(*replica, 12_000));
+        world.run_for(10_000)?;
+        world.write(witness, Class::Quorum);
+        world.run_for(1_000)?;
+        assert_eq!(world.report.count(Event::QuorumAcknowledged), 4);
+        assert!(nodes[3..].iter().all(|node| world[*node].database.debits.len() == 4));
+        world.run_for(1_000)
     });
 }
