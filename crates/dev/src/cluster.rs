@@ -199,6 +199,16 @@ impl Cluster {
         self.endpoint("the write endpoint", self.ports.write())
     }
 
+    /// Gives each router its own write endpoint instead of the shared one, before the agents are started.
+    pub(crate) fn separate_write_endpoints(&self) -> Vec<Server> {
+        let separate = |node: &Node| {
+            let port = self.ports.postgres(self.last + node.number());
+            node.configure("router.write_listen", format!("127.0.0.1:{port}"));
+            self.endpoint(&format!("the write endpoint of node {}", node.number()), port)
+        };
+        self.nodes.iter().map(separate).collect()
+    }
+
     /// Switches the router's split endpoint on, before the agents are started.
     pub fn switch_split_on(&self) {
         for node in &self.nodes {

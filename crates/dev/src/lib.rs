@@ -39,6 +39,7 @@ pub mod template;
 pub mod tidy;
 pub mod transactions;
 pub(crate) mod turns;
+mod update;
 pub mod warehouses;
 
 pub use binary::{Binary, binary};

@@ -10,7 +10,7 @@ use synapsedb_dev::causality::{self, Workload};
 use synapsedb_dev::chaos::{self, Fault};
 use synapsedb_dev::{
     Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, reach, regress,
-    sim, tidy,
+    sim, tidy, warehouses,
 };
 
 /// The developer's commands.
@@ -65,6 +65,9 @@ enum Task {
         subject: Subject,
         #[command(flatten)]
         options: failover::Options,
+        /// `sharding`: stores each shard on this number of nodes.
+        #[arg(long, value_parser = clap::value_parser!(u16).range(2..=3))]
+        replicas: Option<u16>,
         /// `replication`: how long the faults go on.
         #[arg(long, default_value_t = 1.0)]
         minutes: f64,
@@ -114,6 +117,8 @@ enum Subject {
     Replication,
     /// How long nobody can write when the primary fails or changes.
     Failover,
+    /// A ledger on distributed tables during a rolling update.
+    Sharding,
 }
 
 #[derive(Subcommand)]
@@ -167,11 +172,7 @@ fn main() -> ExitCode {
 
 fn run(task: Task) -> Result<()> {
     match task {
-        Task::Check => {
-            cargo(&["fmt", "--all", "--check"])?;
-            cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
-            check_tidy()
-        }
+        Task::Check => check(),
         Task::Fix => {
             let fix = ["--fix", "--allow-dirty", "--allow-staged"];
             cargo(&[["clippy", "--workspace", "--all-targets"], fix].concat())?;
@@ -192,6 +193,10 @@ fn run(task: Task) -> Result<()> {
         }
         Task::Soak { subject: Subject::Failover, options, .. } => {
             failover::run(&release_binary()?, &options)
+        }
+        Task::Soak { subject: Subject::Sharding, options, replicas, .. } => {
+            let older = options.update_from.as_deref();
+            async_run(warehouses::soak::run(release_binary()?, older, replicas))
         }
         Task::Soak {
             subject: Subject::Replication,
@@ -263,6 +268,12 @@ fn test_all() -> Result<()> {
         cargo(&run.iter().map(String::as_str).collect::<Vec<_>>())?;
     }
     Ok(())
+}
+
+fn check() -> Result<()> {
+    cargo(&["fmt", "--all", "--check"])?;
+    cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
+    check_tidy()
 }
 
 fn check_tidy() -> Result<()> {

@@ -8,6 +8,7 @@ pub mod backup;
 pub mod console;
 mod cpu;
 mod cpu_limit;
+mod cross_shard;
 pub mod databases;
 mod durability;
 mod endurance;

@@ -37,6 +37,9 @@ pub struct Options {
     /// Measure partially stored tables on six nodes instead, with this many rows.
     #[arg(long, value_name = "ROWS")]
     pub partial: Option<u32>,
+    /// Measure instead how much one cross-shard query per second slows single-shard writes.
+    #[arg(long, conflicts_with_all = ["partial", "baseline"])]
+    pub cross_shard: bool,
 }
 
 /// Measures and prints.
@@ -44,6 +47,9 @@ pub struct Options {
 /// # Errors
 /// The cluster cannot be started, or a consistency condition is violated.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
+    if options.cross_shard {
+        return super::cross_shard::run(&binary, &options).await;
+    }
     if let Some(rows) = options.partial {
         return super::partial_replicas::run(&binary, &options, rows).await;
     }

@@ -12,6 +12,7 @@ use super::reference::{Expectation, Reference};
 use super::script::Script;
 use super::statistics::Statistics;
 use crate::binary::Binary;
+use crate::update::RollingUpdate;
 
 /// The command's options.
 #[derive(Debug, clap::Args)]
@@ -33,6 +34,9 @@ pub struct Options {
     /// Use the running, otherwise idle cluster in this directory; the test discards changes that it quarantines
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Create the cluster with this older binary, and first run one scenario between the steps of its rolling update
+    #[arg(long, value_name = "BINARY", conflicts_with_all = ["data", "bin_dir", "replay", "print"])]
+    update_from: Option<PathBuf>,
     /// Run saved scripts instead of generating scenarios
     #[arg(long, value_name = "FILE", num_args = 1..)]
     replay: Vec<PathBuf>,
@@ -72,10 +76,19 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
         fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
     };
     let scripts = options.replay.iter().map(read).collect::<Result<Vec<_>>>()?;
-    let deployment = match options.data {
-        Some(data) => Deployment::Running(data),
-        // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
-        None => Deployment::Temporary(crate::binary::binary(binary()?.path()), options.nodes),
+    // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
+    let binary = || binary().map(|binary| crate::binary::binary(binary.path()));
+    let update;
+    let deployment = match (options.data, &options.update_from) {
+        (Some(data), _) => Deployment::Running(data),
+        (None, None) => Deployment::Temporary(binary()?, options.nodes),
+        (None, Some(older)) => {
+            update = RollingUpdate::lay_out(older, binary()?, options.nodes)?;
+            let updating =
+                super::mixed_versions::run(&update, &options.campaign, &grammar, &bin_dir);
+            updating.await.inspect_err(|_| update.cluster.keep())?;
+            Deployment::Running(update.cluster.data().to_owned())
+        }
     };
     let mut harness = Harness::start(deployment, &bin_dir).await?;
     println!("PostgreSQL {}", harness.reference().major_version());

@@ -16,6 +16,7 @@ mod failure;
 pub mod generator;
 mod harness;
 mod member;
+mod mixed_versions;
 mod reference;
 mod refusals;
 mod sandbox;

@@ -113,9 +113,9 @@ pub struct Options {
     #[arg(long, value_name = "MS", default_value_t = 0)]
     delay_ms: u64,
     /// `failover`: creates the cluster with this older binary, and updates it node by node with a failover before
-    /// each step. The requested faults follow the update.
+    /// each step. The requested faults follow the update. `sharding`: the same without failovers and faults.
     #[arg(long, value_name = "BINARY")]
-    update_from: Option<PathBuf>,
+    pub update_from: Option<PathBuf>,
     /// `failover`: the faults hit a node beside the primary, while its client holds locks on the primary.
     #[arg(long)]
     beside: bool,

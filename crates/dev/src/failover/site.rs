@@ -56,12 +56,7 @@ impl Site {
 
     /// Installs a `synapsedb` binary on a machine, as a package manager does: running processes keep the former one.
     pub(super) fn install(&self, machine: u8, program: &Path) -> Result<()> {
-        let installed = self.program(machine);
-        let staged = installed.with_extension("new");
-        std::fs::create_dir_all(installed.parent().context("the program has no directory")?)?;
-        std::fs::copy(program, &staged)
-            .with_context(|| format!("could not copy {}", program.display()))?;
-        Ok(std::fs::rename(staged, installed)?)
+        crate::update::install(program, &self.program(machine))
     }
 
     fn program(&self, machine: u8) -> PathBuf {

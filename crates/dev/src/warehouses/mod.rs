@@ -1,6 +1,8 @@
 //! A TPC-C-like workload that is distributed by warehouse, with transfers between the warehouses' customers.
 
-use std::collections::BTreeMap;
+pub mod soak;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -10,6 +12,9 @@ use rand::prelude::*;
 use tokio::task::JoinSet;
 
 use crate::client::{Server, Session, words};
+use crate::{Cluster, eventually};
+
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Creates and fills the tables.
 pub const TABLES: &str = include_str!("tables.sql");
@@ -86,17 +91,66 @@ impl Clients {
     }
 }
 
+/// Creates and distributes the tables, and waits until the shards are placed.
+pub(crate) async fn create(
+    cluster: &Cluster,
+    endpoint: &Server,
+    replicas: Option<u16>,
+) -> anyhow::Result<()> {
+    endpoint.try_rows(TABLES).await?;
+    endpoint.try_rows(DISTRIBUTE).await?;
+    await_owners(endpoint, cluster.nodes().len()).await;
+    if let Some(replicas) = replicas {
+        let sql = format!(
+            "select synapsedb.distribute(t, 'w', {replicas})
+            from unnest('{{ledger,line,orders,stock,customer,district,warehouse}}'::regclass[]) t"
+        );
+        endpoint.try_rows(&sql).await?;
+        let sql = "select distinct state, count(*) from synapsedb.shard_replicas group by state, relation, shard";
+        cluster.all_show(sql, &[&format!("stored|{replicas}")]).await;
+    }
+    Ok(())
+}
+
+async fn await_owners(endpoint: &Server, count: usize) {
+    let (sql, count) = ("select count(distinct owner) from synapsedb.shards", count.to_string());
+    eventually("every node owns shards", PLACEMENT_TIMEOUT, async || {
+        endpoint.shows(sql, &[&count]).await
+    })
+    .await;
+}
+
+/// Compares the responses to the clients with the result of [`TAGS`].
+///
+/// # Panics
+/// If an acknowledged transaction is missing, a rolled-back transaction is present, or an error is not transient.
+pub fn check_outcomes(present: &BTreeSet<String>, outcomes: &Outcomes) {
+    for (tag, outcome) in outcomes {
+        let is_present = present.contains(&tag.to_string());
+        match outcome {
+            Ok(()) => assert!(is_present, "{tag} was acknowledged, and is lost"),
+            Err(error) if error.starts_with("40") => assert!(!is_present, "{tag}: {error}"),
+            Err(error) => assert!(is_transient(error), "{error}"),
+        }
+    }
+}
+
+/// Whether an error reports a rollback or a lost connection.
+fn is_transient(error: &str) -> bool {
+    [" ", "08", "40", "57"].iter().any(|class| error.starts_with(class))
+}
+
+fn describe(error: &tokio_postgres::Error) -> String {
+    format!("{} {}", error.code().map_or("", |code| code.code()), words(error))
+}
+
 async fn run(session: &Session, statements: &[String]) -> Result<(), String> {
     for statement in
         ["begin"].into_iter().chain(statements.iter().map(String::as_str)).chain(["commit"])
     {
         if let Err(error) = session.rows(statement).await {
             drop(session.rows("rollback").await);
-            return Err(format!(
-                "{} {}",
-                error.code().map_or("", |code| code.code()),
-                words(&error)
-            ));
+            return Err(describe(&error));
         }
     }
     Ok(())

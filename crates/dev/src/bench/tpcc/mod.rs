@@ -90,13 +90,12 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
 
 impl<'a> Bench<'a> {
     async fn start(binary: &Binary, options: &'a Options, nodes: u16) -> Result<Self> {
-        let (cluster, mut routers, mut limits) = (binary.lay_out(nodes), Vec::new(), Vec::new());
+        let (cluster, mut limits) = (binary.lay_out(nodes), Vec::new());
+        // The kernel would spread a few clients of a shared port unevenly.
+        let routers = cluster.separate_write_endpoints();
         for node in cluster.nodes() {
-            // The kernel would spread a few clients of a shared port unevenly.
-            let port = cluster.ports().postgres(nodes + node.number());
-            node.configure("router.write_listen", format!("127.0.0.1:{port}"));
-            routers
-                .push(Server::new(format!("the write endpoint of node {}", node.number()), port));
+            // The consistency check reads all order lines three times.
+            node.configure("router.fetch_rows_max", 0);
             transactions::tolerate_stalls(node);
         }
         cluster.start().await;

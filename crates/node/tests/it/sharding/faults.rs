@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use synapsedb_dev::warehouses::{self, Clients, Outcomes};
+use synapsedb_dev::warehouses::{self, Clients, Outcomes, check_outcomes};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
 use super::{Sharded, await_owners, retry, run};
@@ -35,22 +35,6 @@ pub(super) async fn check(cluster: &Cluster, outcomes: &Outcomes) {
     cluster.all_show("select reason from synapsedb.quarantine", &[]).await;
     cluster.all_show("select c::text from synapsedb.conflict c", &[]).await;
     check_outcomes(&BTreeSet::from_iter(cluster.node(1).rows(warehouses::TAGS).await), outcomes);
-}
-
-pub(super) fn check_outcomes(present: &BTreeSet<String>, outcomes: &Outcomes) {
-    for (tag, outcome) in outcomes {
-        match outcome {
-            Ok(()) => {
-                assert!(present.contains(&tag.to_string()), "{tag} was acknowledged, and is lost")
-            }
-            Err(error) if error.starts_with("40") => {
-                assert!(!present.contains(&tag.to_string()), "{tag}: {error}")
-            }
-            Err(error) => {
-                assert!([" ", "08", "57"].iter().any(|class| error.starts_with(class)), "{error}")
-            }
-        }
-    }
 }
 
 /// The node so many places after the primary.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use synapsedb_dev::Cluster;
-use synapsedb_dev::warehouses::{self, Clients};
+use synapsedb_dev::warehouses::{self, Clients, check_outcomes};
 
 use super::{assert_references, assert_stored, await_owners, await_placement, distribute};
-use crate::sharding::faults::{check_outcomes, command, progress};
+use crate::sharding::faults::{command, progress};
 use crate::sharding::{Sharded, retry};
 
 const TABLES: [&str; 7] =
