@@ -7,6 +7,8 @@ call synapsedb.ensure_column('synapsedb.sequence', 'creator', 'integer');
 call synapsedb.ensure_column('synapsedb.sequence', 'low', 'bigint');
 call synapsedb.ensure_column('synapsedb.sequence', 'high', 'bigint');
 call synapsedb.ensure_column('synapsedb.sequence', 'watch', 'bigint');
+-- The run that the agent has last ended. Sessions can still hold its values.
+call synapsedb.ensure_column('synapsedb.sequence', 'previous_run', 'numrange');
 -- The schema and name under which this node's reservations are stored, and whether a distributed table has used the sequence.
 call synapsedb.ensure_column('synapsedb.sequence', 'reserved_as', 'text[]');
 call synapsedb.ensure_column('synapsedb.sequence', 'is_distributed', 'boolean');
@@ -62,7 +64,8 @@ begin
         select s.seqrelid, s.seqstart, s.seqincrement, note_run.creator, note_run.low, note_run.high, note_run.watch
         from pg_sequence s where s.seqrelid = note_run.sequence
         on conflict on constraint sequence_pkey do update set anchor = excluded.anchor, increment = excluded.increment,
-            creator = excluded.creator, low = excluded.low, high = excluded.high, watch = excluded.watch;
+            creator = excluded.creator, low = excluded.low, high = excluded.high, watch = excluded.watch,
+            previous_run = case when k.low = excluded.low then k.previous_run end;
 end
 $run$;
 
@@ -166,6 +169,7 @@ declare
     names text[];
     moved bigint;
     misplaced synapsedb.sequence;
+    ended numrange;
 begin
     if not exists (select from pg_sequence where seqrelid = target) then
         return false;
@@ -184,8 +188,11 @@ begin
             return false;
         end if;
     end if;
+    select numrange(least(low, high), greatest(low, high), '[]') into ended from synapsedb.sequence
+        where sequence = target and low <> (plan #> '{run,0}')::bigint;
     perform synapsedb.note_run(target, (plan -> 'creator')::integer, (plan #> '{run,0}')::bigint, (plan #> '{run,1}')::bigint,
         (plan -> 'watch')::bigint);
+    update synapsedb.sequence set previous_run = ended where sequence = target and ended is not null;
     perform synapsedb.leave_run(misplaced) where misplaced.sequence is not null;
     if plan -> 'reservations' = '[]' then
         return true;

@@ -1,12 +1,26 @@
 -- The values of unique columns that only their sequence keeps distinct across shards.
 --
 -- No index detects a duplicate in a partially stored table, so its sequences are guarded against setval() and RESTART.
--- Such a sequence must be within this node's run, and not before its *mark*: the last value that this node has inserted.
--- Otherwise inserts fail until the agent has moved the sequence to an unused block. A mark is itself a sequence, which
--- is independent of snapshots. Advisory lock (1398361620, OID of the guarded sequence) protects the mark and the run.
+-- A value must be within a run of this node, after the sequence's *mark*, and not yet in table drawn_value. Otherwise
+-- inserts fail until the agent has moved the sequence to an unused block. A mark is itself a sequence, which is independent
+-- of snapshots. Advisory lock (1398361620, OID of the guarded sequence) protects changes of the mark and the run.
 
--- The start of that unused block. Earlier values may have been drawn while the sequence was misplaced.
-call synapsedb.ensure_column('synapsedb.sequence', 'trusted_from', 'bigint');
+-- The values after the mark that this node has inserted. Concurrent sessions insert theirs in any order, so the last value
+-- alone would not reveal a repetition. Two tables can share a value.
+create unlogged table if not exists synapsedb.drawn_value (
+    sequence oid,
+    relation oid,
+    ordinal bigint,
+    primary key (sequence, ordinal, relation)
+);
+
+-- A position of the sequence that will become its mark, and the time at which its values were last pruned.
+call synapsedb.ensure_column('synapsedb.sequence', 'next_mark', 'bigint');
+call synapsedb.ensure_column('synapsedb.sequence', 'pruned_at', 'timestamptz');
+
+-- Maps the values of a sequence to ascending numbers, and back.
+create or replace function synapsedb.ordinal_of(value bigint, increment bigint) returns bigint language sql immutable
+    return case when increment > 0 then value else ~value end;
 
 -- Whether this session has just drawn the value. No other node draws it, and a node that specifies it asks all owners.
 create or replace function synapsedb.is_drawn(sequence oid, value bigint) returns boolean language plpgsql
@@ -42,38 +56,47 @@ $used$;
 create or replace function synapsedb.is_in_run(run synapsedb.sequence, used bigint) returns boolean language sql immutable
     return coalesce(used between symmetric (run).low - pg_catalog.sign((run).increment::numeric) and (run).high, true);
 
--- Returns whether no node can have inserted a value that this session has drawn, and advances the mark if so.
-drop function if exists synapsedb.accept_drawn(oid, bigint);
-create or replace function synapsedb.accept_drawn(sequence oid, value bigint, is_repeated boolean, out is_new boolean)
+-- Whether only this node can have inserted a value, and table drawn_value would show that.
+create or replace function synapsedb.is_tracked(run synapsedb.sequence, mark regclass, step bigint, used bigint, value bigint)
+returns boolean language sql
+    return mark is not null and synapsedb.is_in_run(run, used)
+        and (value between symmetric (run).low and (run).high or ((run).previous_run @> value::numeric) is true) is not false
+        and ((pg_catalog.pg_sequence_last_value(mark) - value::numeric) * step < 0) is not false;
+
+-- Records a value that this session has drawn, and returns whether no node can have inserted it before.
+drop function if exists synapsedb.accept_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint, boolean);
+create or replace function synapsedb.accept_drawn(target regclass, sequence oid, value bigint, is_repeated boolean, out is_new boolean)
 language plpgsql set search_path = pg_catalog, pg_temp as $accept$
 declare
     mark constant regclass := synapsedb.mark_of(sequence);
-    -- Two tables can share a value.
-    is_own constant boolean := current_setting('synapsedb.drawn_' || sequence, true) is not distinct from value::text;
     run synapsedb.sequence;
     step bigint;
     used bigint;
-    marked numeric;
 begin
-    perform pg_advisory_xact_lock(1398361620, sequence::integer);
     select * into run from synapsedb.sequence k where k.sequence = accept_drawn.sequence;
     step := coalesce(run.increment, (pg_sequence_parameters(sequence)).increment);
-    marked := pg_sequence_last_value(mark);
+    -- The mark is read after this insert, because prune_drawn() advances the mark before it deletes.
+    insert into synapsedb.drawn_value values (sequence, target, synapsedb.ordinal_of(value, step)) on conflict do nothing;
+    is_repeated := is_repeated is true or not found;
     used := synapsedb.used_value(sequence);
-    is_new := mark is not null and synapsedb.is_in_run(run, used)
-        and ((run.trusted_from::numeric - value) * step > 0 or (value::numeric - run.high) * step > 0) is not true;
-    if is_repeated or (marked - used) * step > 0 or marked = value and not is_own
-        -- No other session has a later value while this session's cache is the latest.
-        or (marked - value) * step > 0 and (used::numeric - value) / step < (pg_sequence_parameters(sequence)).cache_size
-    then
-        is_new := false;
-        marked := setval(mark, synapsedb.closed_mark(step));
-    elsif is_new and (marked is null or (value - marked) * step > 0) then
-        marked := setval(mark, value);
+    is_new := not is_repeated and synapsedb.is_tracked(run, mark, step, used, value);
+    if is_new then
+        return;
     end if;
-    -- Rolling back the block releases the lock.
-    raise sqlstate 'SY900';
-exception when sqlstate 'SY900' then
+    begin
+        -- The agent may be moving the sequence.
+        perform pg_advisory_xact_lock(1398361620, sequence::integer);
+        select * into run from synapsedb.sequence k where k.sequence = accept_drawn.sequence;
+        used := synapsedb.used_value(sequence);
+        is_new := synapsedb.is_tracked(run, mark, step, used, value);
+        if is_new and is_repeated or (pg_sequence_last_value(mark) - used::numeric) * step > 0 then
+            is_new := false;
+            perform setval(mark, synapsedb.closed_mark(step));
+        end if;
+        -- Rolling back the block releases the lock.
+        raise sqlstate 'SY900';
+    exception when sqlstate 'SY900' then
+    end;
 end
 $accept$;
 
@@ -95,18 +118,18 @@ begin
         raise exception 'the value % for table % must come from sequence %', value, target, sequence::regclass
             using errcode = 'feature_not_supported', detail = 'The table is partially stored, so its uniqueness cannot be checked.',
             hint = 'Use the default of the column, or add the shard key to the constraint.';
-    elsif value is not null and not synapsedb.accept_drawn(sequence, value, is_repeated) then
+    elsif value is not null and not synapsedb.accept_drawn(target, sequence, value, is_repeated) then
         -- A retry must draw again, and not from the session's cache. The rollback does not revert this.
         discard sequences;
         -- The agent checks the sequences after a transaction has taken an ID.
         perform pg_current_xact_id();
         raise exception 'the value % of sequence % might already exist in table %', value, sequence::regclass, target
             using errcode = 'serialization_failure',
-            detail = 'The table is partially stored, and the sequence was set back or has left the range of this node.',
+            detail = 'The table is partially stored. The sequence was set back, has left the range of this node, '
+                'or returned the value too long ago.',
             hint = 'Retry the transaction. The agent moves the sequence to unused values.';
     end if;
-    perform set_config(setting, use, false), set_config('synapsedb.drawn_' || sequence, value::text, true),
-        set_config(reads, pg_stat_get_xact_blocks_fetched(sequence)::text, true);
+    perform set_config(setting, use, false), set_config(reads, pg_stat_get_xact_blocks_fetched(sequence)::text, true);
 end
 $drawn$;
 
@@ -136,7 +159,7 @@ end
 $guard$;
 
 -- After TRUNCATE ... RESTART IDENTITY, a sequence may repeat the values of this node's run, unless another table has them.
--- Otherwise it continues after its mark. A rollback reverts both changes.
+-- Otherwise it continues after its last inserted value. A rollback reverts both changes.
 create or replace function synapsedb.restart_marks(target regclass) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $restart$
 declare
@@ -151,9 +174,13 @@ begin
             and not exists (select from synapsedb.sequence_columns() where sequence = s.sequence and relation <> target)
         then
             perform synapsedb.run_locally(format('alter sequence %s restart', s.mark));
+            perform setval(s.mark, synapsedb.used_value(s.sequence));
+            delete from synapsedb.drawn_value where sequence = s.sequence;
         else
             perform setval(s.sequence, case when is_used then marked else (s.run).low end, is_used)
-            from pg_sequence_last_value(s.mark) marked, lateral (select marked between symmetric (s.run).low and (s.run).high) u (is_used)
+            from synapsedb.ordinal_of(greatest(synapsedb.ordinal_of(pg_sequence_last_value(s.mark), (s.run).increment),
+                    (select max(ordinal) from synapsedb.drawn_value where sequence = s.sequence)), (s.run).increment) marked,
+                lateral (select marked between symmetric (s.run).low and (s.run).high) u (is_used)
             where marked <> synapsedb.closed_mark((s.run).increment);
         end if;
     end loop;
@@ -190,12 +217,42 @@ begin
         return;
     end if;
     perform synapsedb.begin_block(s, run.creator, first, length);
-    update synapsedb.sequence set trusted_from = first where sequence = run.sequence;
     perform setval(synapsedb.mark_of(run.sequence), first - sign(s.seqincrement)::integer);
 end
 $leave$;
 
--- Drops the marks that are no longer needed, restores those that a crash has erased, and reopens those that are closed.
+-- Advances the mark to a position that the previous call has chosen, and deletes a batch of the values up to the mark.
+-- The mark stays far enough behind the sequence for the values that sessions have drawn or cached.
+create or replace function synapsedb.prune_drawn(run synapsedb.sequence, mark regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $prune$
+declare
+    batch constant integer := 100000;
+    kept constant numeric := 10000 + 1000 * (pg_sequence_parameters(run.sequence)).cache_size::numeric;
+    horizon numeric;
+    marked bigint;
+    deleted bigint;
+begin
+    -- This also locks the mark.
+    if (synapsedb.misplaced_run(run.sequence)).sequence is not null then
+        return;
+    end if;
+    marked := pg_sequence_last_value(mark);
+    horizon := synapsedb.used_value(run.sequence) - kept * run.increment;
+    if (run.next_mark::numeric - marked) * run.increment > 0 and (horizon - run.next_mark) * run.increment >= 0 then
+        marked := setval(mark, run.next_mark);
+    end if;
+    delete from synapsedb.drawn_value where ctid = any (array(select ctid from synapsedb.drawn_value
+        where sequence = run.sequence and ordinal <= synapsedb.ordinal_of(marked, run.increment) limit batch));
+    get diagnostics deleted = row_count;
+    update synapsedb.sequence set pruned_at = now(), next_mark = case when (horizon - marked) * increment > 0 then horizon end
+    where sequence = run.sequence and deleted < batch;
+-- DDL on one sequence must not delay the maintenance of the others.
+exception when lock_not_available then
+end
+$prune$;
+
+-- Drops the marks that are no longer needed, restores those that a crash has erased, reopens those that are closed,
+-- and advances the others.
 -- execute_sequence_plan() handles a sequence outside its run, because the other nodes must move too.
 create or replace function synapsedb.maintain_marks() returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $maintain$
@@ -212,18 +269,21 @@ begin
             where c.sequence = m.guarded::oid)
         then
             perform synapsedb.run_locally(format('drop sequence %s', m.mark));
-            update synapsedb.sequence set trusted_from = null where sequence = m.guarded::oid;
+            delete from synapsedb.drawn_value where sequence = m.guarded::oid;
         elsif pg_sequence_last_value(m.mark) is null then
             perform pg_advisory_xact_lock(1398361620, m.guarded::oid::integer);
             perform setval(m.mark, coalesce(pg_sequence_last_value(m.mark), synapsedb.used_value(m.guarded)));
         elsif pg_sequence_last_value(m.mark) = synapsedb.closed_mark((m.run).increment) then
             perform synapsedb.leave_run(synapsedb.misplaced_run(m.guarded))
             where synapsedb.is_in_run(m.run, synapsedb.used_value(m.guarded));
+        elsif (m.run).sequence is not null and (now() - (m.run).pruned_at between '0' and '1 min') is not true then
+            perform synapsedb.prune_drawn(m.run, m.mark);
         end if;
     end loop;
 end
 $maintain$;
 
-revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint, boolean),
+revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(regclass, oid, bigint, boolean),
     synapsedb.guard_sequences(regclass), synapsedb.restart_marks(regclass), synapsedb.misplaced_run(oid),
-    synapsedb.leave_run(synapsedb.sequence), synapsedb.maintain_marks() from public;
+    synapsedb.leave_run(synapsedb.sequence), synapsedb.prune_drawn(synapsedb.sequence, regclass),
+    synapsedb.maintain_marks() from public;

@@ -36,6 +36,7 @@ async fn errors_keys_and_locks_are_those_of_one_server() {
     violations(&sharded, &session).await;
     default_isolation_of_a_role(&sharded).await;
     immediate_constraints(&sharded, &session).await;
+    overtaken_values(&sharded, &session).await;
     serial_keys(&sharded, &session).await;
     repeated_values(&sharded, &session).await;
 }
@@ -211,6 +212,31 @@ async fn immediate_constraints(sharded: &Sharded, reader: &Session) {
         })
         .await;
     }
+}
+
+/// Sessions insert their values after a later one. Only the value that the sequence has returned twice is rejected.
+async fn overtaken_values(sharded: &Sharded, session: &Session) {
+    let node = sharded.cluster.node(sharded.nodes[0]);
+    let (slow, repeater, fast) = (node.session().await, node.session().await, node.session().await);
+    let insert = |id: &str, condition: &str| {
+        format!(
+            "insert into ticket select {id}, min(k) from generate_series(1, 99) k, synapsedb.shards
+            where shard = synapsedb.shard_of(k) and {} {condition} returning id",
+            sharded.nodes[0]
+        )
+    };
+    let next = "nextval('ticket_id_seq')";
+    let (draw, local) = (format!("select {next}"), insert(next, "= owner"));
+    retry(&fast, &local).await;
+    let late = retry(&slow, &draw).await.concat();
+    // The node's own index does not contain this row.
+    let used = retry(session, &insert(next, "<> all (replicas)")).await.concat();
+    retry(&repeater, &format!("select setval('ticket_id_seq', {used}, false), {next}")).await;
+    retry(&fast, &local).await;
+    run(&slow, &insert(&late, "= owner")).await.unwrap();
+    let (sqlstate, message) = run(&repeater, &insert(&used, "= owner")).await.unwrap_err();
+    assert!(sqlstate == "40001" && message.contains("might already exist"), "{message}");
+    retry(&repeater, &local).await;
 }
 
 /// A session meets its own values again, from a sequence that was set back or explicitly.
