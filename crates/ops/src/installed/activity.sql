@@ -68,7 +68,7 @@ $sessions$;
 create or replace function synapsedb.visible_sessions() returns json[]
 language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 begin
-    return synapsedb.visible_sessions_as(current_user);
+    return synapsedb.visible_sessions_as(current_user) as verified;
 end
 $invoker$;
 
@@ -95,7 +95,7 @@ grant select on synapsedb.activity to public;
 create or replace function synapsedb.signal_session(id bigint, signal text) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 begin
-    return synapsedb.signal_session_as(current_user, id, signal);
+    return synapsedb.signal_session_as(current_user, id, signal) as verified;
 end
 $invoker$;
 

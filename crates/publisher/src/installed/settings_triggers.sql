@@ -241,7 +241,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.expose_settings_triggers_as(current_user);
+    ignored := synapsedb.expose_settings_triggers_as(current_user) as verified;
 end
 $invoker$;
 

@@ -5,7 +5,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.set_policy_as(current_user, relation, policy);
+    ignored := synapsedb.set_policy_as(current_user, relation, policy) as verified;
 end
 $invoker$;
 

@@ -4,7 +4,7 @@
 create or replace function synapsedb.sequence_position(target oid, inout last_value bigint, inout is_called boolean)
 language plpgsql stable strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    above constant bigint := synapsedb.sequence_position_as(current_user, target, last_value);
+    above constant bigint := synapsedb.sequence_position_as(current_user, target, last_value) as verified;
 begin
     last_value := coalesce(above, last_value);
     is_called := is_called or above is not null;

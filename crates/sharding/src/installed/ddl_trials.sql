@@ -171,7 +171,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.try_index_build_as(current_user, path, schemas);
+    ignored := synapsedb.try_index_build_as(current_user, path, schemas) as verified;
 end
 $invoker$;
 

@@ -106,7 +106,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.distribute_as(current_user, relation, key);
+    ignored := synapsedb.distribute_as(current_user, relation, key) as verified;
 end
 $invoker$;
 
@@ -125,7 +125,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.undistribute_as(current_user, relation);
+    ignored := synapsedb.undistribute_as(current_user, relation) as verified;
 end
 $invoker$;
 

@@ -158,7 +158,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.distribute_as(current_user, relation, key, replicas);
+    ignored := synapsedb.distribute_as(current_user, relation, key, replicas) as verified;
 end
 $invoker$;
 

@@ -136,7 +136,7 @@ language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.claim_row_locks_as(current_user, locks);
+    ignored := synapsedb.claim_row_locks_as(current_user, locks) as verified;
 end
 $invoker$;
 

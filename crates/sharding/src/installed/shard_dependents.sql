@@ -9,7 +9,7 @@ language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
     ignored text;
 begin
-    ignored := synapsedb.set_shard_local_as(current_user, routine, is_local);
+    ignored := synapsedb.set_shard_local_as(current_user, routine, is_local) as verified;
 end
 $invoker$;
 

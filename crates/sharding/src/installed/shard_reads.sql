@@ -127,7 +127,7 @@ $tables$;
 create or replace function synapsedb.start_branches(ticket uuid, reader uuid, shards bigint, tables regclass[], query text, path text)
 returns text language plpgsql stable set search_path = pg_catalog, pg_temp as $invoker$
 begin
-    return synapsedb.start_branches_as(current_user, ticket, reader, shards, tables, query, path);
+    return synapsedb.start_branches_as(current_user, ticket, reader, shards, tables, query, path) as verified;
 end
 $invoker$;
 

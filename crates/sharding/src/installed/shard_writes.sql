@@ -123,8 +123,10 @@ $keys$;
 -- that privileges or policies might hide. Without a key, the router reports its violation as a serialization failure.
 create or replace function synapsedb.report_plain_keys() returns text language plpgsql
 set search_path = pg_catalog, pg_temp as $invoker$
+declare
+    keys constant text := synapsedb.report_plain_keys_as(current_user) as verified;
 begin
-    return set_config('synapsedb.plain_keys', synapsedb.report_plain_keys_as(current_user), true);
+    return set_config('synapsedb.plain_keys', keys, true);
 end
 $invoker$;
 
@@ -291,50 +293,13 @@ begin
 end
 $borrow$;
 
--- Returns the error of borrow_rows(), or null. Once an error has interrupted a call, PL/pgSQL evaluates that call with another stack
--- frame for the rest of the transaction, and verified_caller() would reject it after ROLLBACK TO SAVEPOINT.
-create or replace function synapsedb.try_borrow_rows(caller name, target regclass, shards bigint, path text, selection jsonb)
-returns jsonb language plpgsql set search_path = pg_catalog, pg_temp as $try$
-declare
-    cause text;
-    advice text;
-    violated text;
-    namespace text;
-    relation text;
-begin
-    perform synapsedb.borrow_rows(caller, target, shards, path, selection);
-    return null;
-exception when query_canceled or others then
-    get stacked diagnostics cause = pg_exception_detail, advice = pg_exception_hint,
-        violated = constraint_name, namespace = schema_name, relation = table_name;
-    return jsonb_build_object('code', sqlstate, 'message', sqlerrm, 'detail', cause, 'hint', advice,
-        'constraint', violated, 'schema', namespace, 'table', relation);
-end
-$try$;
-
--- Raises such an error.
-create or replace function synapsedb.raise_borrow_error(e jsonb) returns void language plpgsql strict
-set search_path = pg_catalog, pg_temp as $raise$
-begin
-    if e ->> 'constraint' <> '' then
-        raise using errcode = e ->> 'code', message = e ->> 'message', constraint = e ->> 'constraint', schema = e ->> 'schema', table = e ->> 'table';
-    elsif e ->> 'detail' <> '' then
-        raise using errcode = e ->> 'code', message = e ->> 'message', detail = e ->> 'detail', hint = e ->> 'hint';
-    elsif e ->> 'hint' <> '' then
-        raise using errcode = e ->> 'code', message = e ->> 'message', hint = e ->> 'hint';
-    end if;
-    raise using errcode = e ->> 'code', message = e ->> 'message';
-end
-$raise$;
-
 -- Called by a router before a statement that may change or lock the rows `t` that satisfy the condition.
 create or replace function synapsedb.borrow(target regclass, shards bigint, condition text, path text) returns void
 language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    failure jsonb;
+    ignored text;
 begin
-    failure := synapsedb.borrow_as(current_user, target, shards, condition, path);
-    perform synapsedb.raise_borrow_error(failure);
+    ignored := synapsedb.borrow_as(current_user, target, shards, condition, path) as verified;
 end
 $invoker$;
 
@@ -353,21 +318,22 @@ exception when data_exception then
 end
 $fallback$;
 
--- An earlier version has another result type.
-drop function if exists synapsedb.borrow_as(name, regclass, bigint, text, text);
-create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns jsonb
+-- Earlier versions have another result type.
+drop function if exists synapsedb.borrow_as(name, regclass, bigint, text, text),
+    synapsedb.borrow_conflicts_as(name, regclass, bigint, jsonb[]);
+create or replace function synapsedb.borrow_as(claimed name, target regclass, shards bigint, condition text, path text) returns void
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $borrow$
 declare
     caller constant name := synapsedb.verified_caller(claimed);
 begin
     if not exists (select from synapsedb.placement where relation = target) then
-        return null;
+        return;
     elsif caller is null
         or not has_any_column_privilege(caller, target, 'insert, update') and not has_table_privilege(caller, target, 'delete')
     then
         raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
     end if;
-    return synapsedb.try_borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
+    perform synapsedb.borrow_rows(caller, target, shards, path, jsonb_build_object('condition', condition));
 end
 $borrow$;
 
@@ -376,14 +342,13 @@ $borrow$;
 create or replace function synapsedb.borrow_conflicts(target regclass, shards bigint, indexes jsonb[]) returns void
 language plpgsql strict set search_path = pg_catalog, pg_temp as $invoker$
 declare
-    failure jsonb;
+    ignored text;
 begin
-    failure := synapsedb.borrow_conflicts_as(current_user, target, shards, indexes);
-    perform synapsedb.raise_borrow_error(failure);
+    ignored := synapsedb.borrow_conflicts_as(current_user, target, shards, indexes) as verified;
 end
 $invoker$;
 
-create or replace function synapsedb.borrow_conflicts_as(claimed name, target regclass, shards bigint, indexes jsonb[]) returns jsonb
+create or replace function synapsedb.borrow_conflicts_as(claimed name, target regclass, shards bigint, indexes jsonb[]) returns void
 language plpgsql strict security definer set search_path = pg_catalog, pg_temp as $conflicts$
 declare
     caller constant name := synapsedb.verified_caller(claimed);
@@ -391,14 +356,14 @@ declare
     condition text;
 begin
     if described is null then
-        return null;
+        return;
     elsif caller is null or not has_any_column_privilege(caller, target, 'insert') then
         raise exception 'permission denied for table %', target using errcode = 'insufficient_privilege';
     end if;
     select string_agg(coalesce((select string_agg(format('t.%I = any (%L)', key, value), ' and ') from jsonb_each_text(i)
         where key = described ->> 'key' or described -> 'unique' @> jsonb_build_array(jsonb_build_array(key))), 'true'), ' or ')
     into condition from unnest(indexes) i;
-    return synapsedb.try_borrow_rows(caller, target, shards, null, jsonb_build_object('condition', 'true', 'related', '(' || condition || ')'));
+    perform synapsedb.borrow_rows(caller, target, shards, null, jsonb_build_object('condition', 'true', 'related', '(' || condition || ')'));
 end
 $conflicts$;
 

@@ -24,4 +24,10 @@ create function callers.indexed(int) returns int immutable language plpgsql as $
 end $$;
 create table callers.own (id int primary key);
 create index on callers.own (callers.indexed(id));
-insert into callers.own values (1)
+insert into callers.own values (1);
+-- A failed call does not affect the next call of the transaction.
+do $$ begin
+    perform synapsedb.set_policy('callers.other', 'first_write_wins');
+exception when insufficient_privilege then
+    perform synapsedb.set_policy('callers.own', 'last_write_wins');
+end $$
