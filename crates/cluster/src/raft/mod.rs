@@ -367,6 +367,11 @@ impl Handle {
         self.shared.decision_queue.push([proposal]);
     }
 
+    /// Like [`Handle::propose_decision`], for proposals that should share an entry.
+    pub fn propose_decisions(&self, proposals: Vec<Proposal>) {
+        self.shared.decision_queue.push(proposals);
+    }
+
     /// The decision log as this node has applied it. It never moves backward while the agent runs, but can lack the
     /// latest decisions after a restart until [`Handle::has_current_state`]. A borrow blocks Raft, so keep it short.
     pub fn decisions(&self) -> watch::Receiver<DecisionLog> {

@@ -151,6 +151,7 @@ impl ResponseForwarder<'_> {
     }
 
     fn process(&mut self, server: &mut Connection, tag: u8, body: &[u8]) -> Action {
+        self.commit.scope.written.note_response(tag, body);
         if self.answers_trailing_call(server, tag, body)
             || tag == backend::NOTICE_RESPONSE && self.commit.warnings.take_confirmed()
             || server.expected.is_prelude() && answers_prelude(server, tag, body)

@@ -35,7 +35,7 @@ use super::decoder::Prepared;
 use super::protocol::{
     Ballot, CALL_TIMEOUT, CHANGES, CommitCall, CommitProgress, POLL, RETRY_PAUSE, VOTE, VoteRequest,
 };
-use super::{TwoPhase, failure};
+use super::{TwoPhase, commit_group, failure};
 
 /// One transaction that this node coordinates.
 #[derive(Default)]
@@ -57,6 +57,15 @@ pub(super) struct Attempts(Mutex<BTreeMap<Gid, Arc<Attempt>>>);
 impl Attempts {
     fn get(&self, gid: &Gid) -> Option<Arc<Attempt>> {
         self.0.lock().get(gid).cloned()
+    }
+
+    /// The number of transactions that have no result yet.
+    pub(super) fn pending(&self) -> usize {
+        let attempts = self.0.lock();
+        attempts
+            .values()
+            .filter(|it| matches!(*it.result.borrow(), CommitProgress::Pending))
+            .count()
     }
 
     /// The state of the votes on a transaction, while they are being collected.
@@ -295,15 +304,20 @@ impl Run<'_> {
         // The writer's constraint checks may have missed a released transaction. The voters must have applied it.
         drop(recent.branches.await_released().await);
         let client = recent.node.shared_sql().await?;
-        let ((mut seen, ..), xid, ()) = tokio::try_join!(
+        // Read as early as possible, because the voters must wait for every commit that it includes.
+        let tail = async {
+            recent.wait_decoded(last_commit, Duration::MAX).await?;
+            anyhow::Ok(recent.spools.tails().get(gid.origin()))
+        };
+        let ((mut seen, ..), xid, tail) = tokio::try_join!(
             progress_of(&recent.node, &client),
             server::prepared_xid(&recent.node, gid),
-            recent.wait_decoded(last_commit, Duration::MAX),
+            tail,
         )?;
         // The server stops decoding a transaction that is rolled back, so its change set could be incomplete.
         let xid = xid.context("the prepared transaction was rolled back")?;
         self.attempt.xid.get_or_init(|| xid);
-        seen.advance(gid.origin(), recent.spools.tails().get(gid.origin()));
+        seen.advance(gid.origin(), tail);
         let has_orphans = recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin()));
         ensure!(!has_orphans.await?, "it has not reverted its orphans yet");
         Ok(seen)
@@ -338,11 +352,7 @@ impl Run<'_> {
                         ballots.push(ask(two_phase, node, request, Some(changes), Duration::ZERO))
                     }
                     Effect::Propose(command) => {
-                        let condition =
-                            matches!(command, Command::Commit { .. }).then(|| condition.clone());
-                        raft.propose_decision(
-                            proposal.insert(Proposal { command, condition }).clone(),
-                        );
+                        proposal = Some(self.propose(command, &condition, period.elapsed()));
                         tally.duration.get_or_insert(period.elapsed());
                         (*self.attempt.activity.lock(), period) = (None, Instant::now());
                     }
@@ -368,6 +378,17 @@ impl Run<'_> {
             };
             effects = tally.step(&mut coordinator, decisions.borrow().status(gid), event);
         }
+    }
+
+    /// Proposes a decision. Only a commit has a condition, and can wait for other commits.
+    fn propose(&self, command: Command, condition: &Condition, vote_time: Duration) -> Proposal {
+        let is_commit = matches!(command, Command::Commit { .. });
+        let proposal = Proposal { command, condition: is_commit.then(|| condition.clone()) };
+        match is_commit {
+            true => commit_group::propose(self.two_phase, proposal.clone(), vote_time),
+            false => self.two_phase.recent.node.raft.propose_decision(proposal.clone()),
+        }
+        proposal
     }
 
     fn start_voting(&self, participants: Vec<Participant>) -> (Coordinator, Vec<Effect>) {

@@ -7,6 +7,7 @@
 //! A voter that has voted yes holds the transaction's locks until the transaction is committed here or aborted.
 
 mod change_set;
+mod commit_group;
 mod commit_session;
 mod coordinator;
 mod decoder;
@@ -43,6 +44,7 @@ pub struct TwoPhase {
     announced: service::Announcements,
     decoder: decoder::Decoder,
     attempts: coordinator::Attempts,
+    group: commit_group::CommitGroup,
     rotation: Mutex<VoterRotation>,
     sessions: vote_sessions::VoteSessions,
     finisher: finisher::Finisher,
@@ -68,6 +70,7 @@ impl TwoPhase {
             announced: service::Announcements::default(),
             decoder: decoder::Decoder::default(),
             attempts: coordinator::Attempts::default(),
+            group: Arc::default(),
             rotation: Mutex::default(),
             sessions: vote_sessions::VoteSessions::default(),
             finisher: finisher::Finisher::default(),

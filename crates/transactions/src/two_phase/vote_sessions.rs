@@ -25,24 +25,40 @@ const EXIT_POLL: Duration = Duration::from_millis(2);
 pub(super) struct VoteSessions {
     idle: Mutex<Vec<(Instant, VoteSession)>>,
     permits: Semaphore,
+    /// Held while a session is opened. A new session costs many votes, and another may become idle meanwhile.
+    opening: Semaphore,
 }
 
 impl Default for VoteSessions {
     fn default() -> Self {
-        Self { idle: Mutex::default(), permits: Semaphore::new(SESSIONS_MAX) }
+        Self {
+            idle: Mutex::default(),
+            permits: Semaphore::new(SESSIONS_MAX),
+            opening: Semaphore::new(1),
+        }
     }
 }
 
 impl VoteSessions {
     pub(super) async fn take(&self, recent: &Arc<RecentWrites>) -> Result<PooledSession<'_>> {
         let permit = self.permits.acquire().await?;
-        let idle =
-            std::iter::from_fn(|| self.idle.lock().pop()).find(|(_, session)| !session.is_closed());
-        let session = match idle {
-            Some((_, session)) => session,
-            None => VoteSession::connect(recent).await?,
+        let session = match self.take_idle() {
+            Some(session) => session,
+            None => {
+                let _opening = self.opening.acquire().await?;
+                match self.take_idle() {
+                    Some(session) => session,
+                    None => VoteSession::connect(recent).await?,
+                }
+            }
         };
         Ok(PooledSession { pool: self, session, _permit: permit })
+    }
+
+    fn take_idle(&self) -> Option<VoteSession> {
+        std::iter::from_fn(|| self.idle.lock().pop())
+            .map(|(_, session)| session)
+            .find(|session| !session.is_closed())
     }
 
     pub(super) fn close_idle(&self, recent: &RecentWrites) {

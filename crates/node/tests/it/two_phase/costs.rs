@@ -49,6 +49,26 @@ async fn a_commit_takes_one_vote_and_one_raft_sync_per_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_named_table_causes_a_vote_only_if_the_transaction_has_written_it() {
+    let cluster = exclusive_tolerant().await;
+    let counter = Counter::create(&cluster, "named_table").await;
+    let client = client(&cluster, 1, "majority").await;
+    commit_with_retries(&client, &counter.increment).await;
+    // A vote would fail, because PostgreSQL cannot prepare a transaction that has run NOTIFY.
+    let undone = format!("savepoint s; {}; rollback to s; notify named_table", counter.increment);
+    assert_eq!(client.run(&undone).await, Outcome::Acknowledged);
+    counter.assert_value(&cluster, 1).await;
+
+    // The server does not read its lock table, which would show no write.
+    let session = cluster.node(1).agent_server().session().await;
+    let begin =
+        "begin; select pg_current_xact_id(); set local synapsedb.written_table = named_table";
+    session.rows(begin).await.unwrap();
+    assert_eq!(session.rows("select synapsedb.prepare_global('::1')").await.unwrap(), ["t"]);
+    session.rows("rollback").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_commit_overtakes_a_stalled_commit_and_keeps_its_timestamp() {
     let cluster = exclusive_tolerant().await;
     let origin = cluster.node(1);

@@ -333,11 +333,15 @@ impl Forwarder<'_, '_> {
         }
     }
 
+    /// False if the session may drop or list the connection's prepared statements.
+    pub(super) fn may_prepare_hidden(&self) -> bool {
+        !self.context.keeps_server() && !self.settings.traits().has(Flags::MAY_RELEASE)
+    }
+
     /// Inserts the endpoint marker, or only the scope guard, before the current message.
     pub(super) fn endpoint_marker(&mut self) {
         let marks = self.context.marks_endpoint();
-        // These sessions may drop or list the connection's prepared statements.
-        if self.context.keeps_server() || self.settings.traits().has(Flags::MAY_RELEASE) {
+        if !self.may_prepare_hidden() {
             return self.run_once(if marks { ENDPOINT_MARKER } else { GUARD });
         }
         let worker = &self.context.worker;

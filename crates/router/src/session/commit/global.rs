@@ -24,10 +24,12 @@ use crate::servers::hidden_statements::{Ending, Responses};
 use crate::session::client::{ClientStream, connection_loss};
 use crate::session::context::SessionContext;
 use crate::session::shards::{self, ShardState};
+use crate::session::sql_text::without_comments;
 use crate::session::statements::SessionStatements;
 use crate::wire::messages::{self, error_field, put_message};
 
 const OUTCOME_UNKNOWN: &str = "08007";
+const PREPARE_GLOBAL: &str = without_comments!(include_str!("prepare_global.sql"));
 
 /// Why a transaction was not passed to the coordinator.
 enum NotPrepared {
@@ -173,7 +175,7 @@ impl CommitState {
         announced.map_err(|failure| NotPrepared::Failed(encode(&failure)))?;
         let gid = Gid::new(now(), origin, context.worker.markers.next(), &name);
         let gid = gid.ok_or_else(not_replicated)?;
-        if !attempt.register(&gid).await? {
+        if !attempt.register(&gid, self.scope.written.name()).await? {
             return Err(attempt.without_vote(*holds_cursor, value).await);
         }
         // Elsewhere than at the write endpoint, no lease ensures that the node knows which shards it owns.
@@ -233,8 +235,8 @@ impl CommitState {
 
 impl Attempt<'_> {
     /// Registers the transaction as a global one, if it needs a vote. Returns whether it does.
-    async fn register(&mut self, gid: &Gid) -> Result<bool, NotPrepared> {
-        let sql = include_str!("prepare_global.sql").replace("$1", &literal(gid));
+    async fn register(&mut self, gid: &Gid, written: &str) -> Result<bool, NotPrepared> {
+        let sql = PREPARE_GLOBAL.replace("$1", &literal(gid)).replace("$2", written);
         let statements =
             &[violation::REQUEST_KEYS, sql.as_str()][usize::from(!self.shards.needs_keys())..];
         if let Some(error) =

@@ -9,17 +9,16 @@ use synapsedb_pg::sql::commits::{CommitPoint, Shape};
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::endpoint_marker::{Plan, ends_with_changes};
+use super::marker_sql::PROBE;
 use super::scope::{Commit, Probe, USE_LOCAL_SESSION};
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
 use crate::session::routing::router_settings::raise;
-use crate::session::sql_text::without_comments;
 use crate::session::statements;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, NAMES_BYTES_MAX, Step};
 use crate::wire::messages::{put_message, second_text};
 
-const PROBE: &str = without_comments!(include_str!("scope_probe.sql"));
 /// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
 pub(crate) const QUERY_BYTES_MAX: usize = 16 << 20;
 
@@ -239,7 +238,15 @@ impl Forwarder<'_, '_> {
 
     /// Sends a probe together with other hidden statements.
     pub(super) fn send_probe_between(&mut self, before: &[&str], after: &[&str]) {
-        before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));
+        if before.is_empty() && after.is_empty() && self.may_prepare_hidden() {
+            let worker = &self.context.worker;
+            let statement = worker.markers.probe_statement(&worker.statements);
+            self.ensure(&statement);
+            self.run(&statement.name);
+            self.close_hidden(b'P');
+        } else {
+            before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));
+        }
         if self.client.inbox.is_batch_open() {
             put_message(self.splice.output(), b'H', &[]);
         } else {

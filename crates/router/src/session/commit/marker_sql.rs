@@ -17,6 +17,8 @@ pub(super) const OUTCOME_MARKER: &str = marker!(include_str!("outcome_marker.sql
 pub(super) const ENDPOINT_MARKER: &str = marker!(include_str!("endpoint_marker.sql"));
 /// For a transaction that needs no marker.
 pub(super) const GUARD: &str = marker!("select\n");
+/// Reads the commit scope before an intercepted commit.
+pub(super) const PROBE: &str = without_comments!(include_str!("scope_probe.sql"));
 
 /// The statements that follow a request in which no marker could be inserted.
 pub(super) const CLOSE_BRACKET: &str = without_comments!(include_str!("bracket_close.sql"));

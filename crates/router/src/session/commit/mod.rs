@@ -14,6 +14,7 @@ pub(super) mod unknown_gid;
 mod violation;
 pub(super) mod warnings;
 mod wrapper;
+mod written_table;
 
 use synapsedb_pg::sql::effects::{Effect, Effects};
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};

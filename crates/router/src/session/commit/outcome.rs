@@ -13,7 +13,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::outcome::{CommitStatus, Id};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::marker_sql::{ENDPOINT_MARKER, GUARD, OUTCOME_MARKER};
+use super::marker_sql::{ENDPOINT_MARKER, GUARD, OUTCOME_MARKER, PROBE};
 use crate::config::Consistency;
 use crate::route::cluster::Cluster;
 use crate::route::token::ReadState;
@@ -39,6 +39,7 @@ pub(crate) struct Markers {
     statement: OnceCell<Rc<Statement>>,
     endpoint_statement: OnceCell<Rc<Statement>>,
     guard_statement: OnceCell<Rc<Statement>>,
+    probe_statement: OnceCell<Rc<Statement>>,
     /// Whether outcome markers are written. Endpoint markers always are.
     pub(super) resolves: bool,
     /// Room for what is under way.
@@ -55,6 +56,7 @@ impl Markers {
             statement: OnceCell::new(),
             endpoint_statement: OnceCell::new(),
             guard_statement: OnceCell::new(),
+            probe_statement: OnceCell::new(),
             resolves,
             spare: RefCell::default(),
             cluster: Arc::clone(cluster),
@@ -136,6 +138,11 @@ impl Markers {
     /// The statement that only checks the commit scope.
     pub(super) fn guard_statement(&self, statements: &Statements) -> Rc<Statement> {
         without_parameters(&self.guard_statement, GUARD, statements)
+    }
+
+    /// The statement that reads the commit scope.
+    pub(super) fn probe_statement(&self, statements: &Statements) -> Rc<Statement> {
+        without_parameters(&self.probe_statement, PROBE, statements)
     }
 }
 

@@ -11,6 +11,7 @@ use synapsedb_core::two_phase::Scope;
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::CommitState;
+use super::written_table::WrittenTable;
 use crate::route::default_scopes;
 use crate::servers::connection::{self, Connection};
 use crate::servers::settings::{COMMIT_SCOPE, is_local_scope};
@@ -89,6 +90,7 @@ pub(crate) struct ScopeState {
     pub(super) is_skipping: bool,
     /// The rest of the current client message is dropped.
     pub(super) drops_input: bool,
+    pub(crate) written: WrittenTable,
 }
 
 impl ScopeState {

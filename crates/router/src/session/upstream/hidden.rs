@@ -46,10 +46,14 @@ impl Forwarder<'_, '_> {
         self.server.expected.answer();
         self.server.expected.answer();
         self.run_with(NAME, values);
-        for kind in [b"P", b"S"] {
-            put_message(self.splice.output(), b'C', &[kind, NAME, b"\0"]);
-            self.server.expected.answer();
-        }
+        self.close_hidden(b'P');
+        self.close_hidden(b'S');
+    }
+
+    /// Closes the portal (`P`) or the statement (`S`) that has just been inserted.
+    pub(crate) fn close_hidden(&mut self, kind: u8) {
+        put_message(self.splice.output(), b'C', &[&[kind], NAME, b"\0"]);
+        self.server.expected.answer();
     }
 
     /// Inserts the execution of a prepared statement without parameters, whose response is hidden.

@@ -399,6 +399,7 @@ impl<'a> Forwarder<'a, '_> {
             self.moves.history.note(text, traits);
         }
         let remote = self.shards.lock_result().or_else(|| self.shards.rewritten());
+        self.note_written_table(remote.as_deref().unwrap_or(text), traits);
         let rewritten = self
             .sequences
             .rewrite(
