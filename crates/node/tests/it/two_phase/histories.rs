@@ -60,6 +60,45 @@ async fn one_of_two_rivals_commits_while_the_third_node_is_down() {
     counter.assert_value(&cluster, ROUNDS + 1).await;
 }
 
+/// A restarted voter accepts any transaction that it finds prepared, so PREPARE must wait for the version check. The
+/// WAL shows even a PREPARE that was rolled back immediately, so the result does not depend on the time of the crash.
+#[tokio::test(flavor = "multi_thread")]
+async fn voter_that_crashes_after_a_failed_version_check_has_never_prepared() {
+    // The prefix keeps the agent from treating the slot as a client's.
+    const CREATE_SLOT: &str = "select pg_create_logical_replication_slot(
+        'synapsedb_prepares', 'test_decoding', temporary => true, twophase => true)";
+    const NEW_PREPARES: &str =
+        "select count(*) from pg_logical_slot_get_changes('synapsedb_prepares', null, null)
+        where data like 'PREPARE TRANSACTION %'";
+    let cluster = exclusive_tolerant().await;
+    let counter = Counter::create(&cluster, "stale_vote").await;
+    let voter = cluster.node(2);
+    let decoder = voter.agent_server().session().await;
+    decoder.rows(CREATE_SLOT).await.unwrap();
+    commit_with_retries(&client(&cluster, 1, "all").await, &counter.increment).await;
+    counter.assert_value(&cluster, 1).await;
+    assert_ne!(
+        decoder.rows(NEW_PREPARES).await.unwrap(),
+        ["0"],
+        "the slot must show an accepted vote"
+    );
+
+    // The row lock keeps node 1 from applying the voter's update. In this scope, the abort needs both refusals.
+    let stale = client(&cluster, 1, "majority").await;
+    stale.begin(&counter.increment).await.unwrap();
+    voter.sql(&counter.increment).await;
+    counter.wait_for(cluster.node(3), 2).await;
+    let outcome = stale.commit().await;
+    assert_eq!(outcome.sqlstate(), Some("40001"), "{outcome:?}");
+    assert!(format!("{outcome:?}").contains("was changed concurrently"), "{outcome:?}");
+    assert_eq!(decoder.rows(NEW_PREPARES).await.unwrap(), ["0"], "a refused vote was prepared");
+    drop(decoder);
+
+    crash(voter);
+    voter.start();
+    counter.assert_value(&cluster, 2).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn voter_that_crashes_after_prepare_follows_the_decision() {
     let cluster = exclusive().await;
