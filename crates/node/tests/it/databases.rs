@@ -159,6 +159,80 @@ async fn database_commands_reach_all_nodes() {
     nodes_clone_only_an_identical_template(&cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn provisioning_scripts_work_as_on_one_server() {
+    // With the default idle time, the agents keep their sessions in the databases.
+    let cluster = failover::cluster(|node| {
+        failover::tolerate_silence(node);
+    })
+    .await;
+    duplicate_creation_waits_for_all_nodes(&cluster).await;
+    one_query_string_renames_two_databases(&cluster).await;
+    long_names_are_truncated(&cluster).await;
+    template_without_connections_is_copied_repeatedly(&cluster).await;
+}
+
+/// Unlike [`all_show`], does not wait.
+async fn assert_rows(cluster: &Cluster, database: &str, sql: &str, expected: &[&str]) {
+    for node in cluster.nodes() {
+        assert_eq!(node.server().in_database(database).rows(sql).await, expected, "{database}");
+    }
+}
+
+async fn duplicate_creation_waits_for_all_nodes(cluster: &Cluster) {
+    cluster.node(1).sql("create database live").await;
+    let error = failure(&router(cluster, 2), "create database live");
+    assert!(error.contains("42P04") && !error.contains("WARNING"), "{error}");
+    assert_rows(cluster, "live", NAMES, &["live"]).await;
+}
+
+async fn one_query_string_renames_two_databases(cluster: &Cluster) {
+    let write = router(cluster, 2);
+    psql(&write, "create database staged");
+    for name in ["live", "staged"] {
+        psql(&write.in_database(name), &format!("create table t as select '{name}'::text"));
+    }
+    psql(
+        &write,
+        "select ';'; alter database live rename to retired; /* ; */ ALTER DATABASE staged RENAME TO live",
+    );
+    assert_rows(cluster, "retired", "table t", &["live"]).await;
+    assert_rows(cluster, "live", "table t", &["staged"]).await;
+    assert_eq!(cluster.node(1).log().matches("stopped waiting for a command").count(), 0);
+    psql(&write, "drop database retired");
+}
+
+async fn long_names_are_truncated(cluster: &Cluster) {
+    let (write, name) = (router(cluster, 1), "long_name_".repeat(7));
+    let role = format!("create role {name} login password '{}'", write.password);
+    cluster.node(1).agent_server().sql(&role).await;
+    psql(&write, &format!("create database {name}"));
+    let client = Server { user: name.clone(), ..write.in_database(&name) };
+    assert_eq!(
+        client.rows("select length(current_user), length(current_database())").await,
+        ["63|63"]
+    );
+    psql(&write, &format!("drop database {name}"));
+    assert_rows(cluster, "postgres", NAMES, &["live"]).await;
+}
+
+async fn template_without_connections_is_copied_repeatedly(cluster: &Cluster) {
+    let write = router(cluster, 1);
+    psql(&write.in_database("live"), SHOP);
+    psql(&write, "alter database live allow_connections false");
+    psql(&write, "create database copy1 template live");
+    // Node 1 cannot apply this row, so the other nodes must discard their clones.
+    cluster.node(3).server().in_database("live").sql("insert into item default values").await;
+    psql(&write, "create database copy2 template live");
+    assert_eq!(cluster.node(1).log().matches("could not close the agent's sessions").count(), 0);
+    psql(&write, "alter database live rename to sealed");
+    psql(&write, "drop database sealed");
+    assert_rows(cluster, "postgres", NAMES, &["copy1", "copy2"]).await;
+    for name in ["copy1", "copy2"] {
+        assert_replicates(cluster, name, 100).await;
+    }
+}
+
 async fn nodes_clone_only_an_identical_template(cluster: &Cluster) {
     let write = router(cluster, 2);
     let only_on_third = async |sql: &str| {

@@ -95,7 +95,7 @@ pub(super) async fn copy(
         anyhow::Ok(client.batch_execute(&sql).await?)
     };
     let result = copied.await;
-    entry.state.lock().release(Holder::NewClone(id));
+    entry.state.lock().release(&Holder::NewClone(id));
     result
 }
 

@@ -80,12 +80,9 @@ async fn respond(manager: &Manager, request: Request) -> Result<()> {
             None => Ok(()),
         },
         Request::Complete { names, held } => {
-            let survey = manager.fresh_survey(TIMEOUT).await?;
-            // After a rename, the held database has the last of the names.
-            let found =
-                held.and_then(|held| survey.named(&held).or_else(|| survey.named(names.last()?)));
-            if let Some(id) = found.and_then(|found| found.local.id) {
-                manager.entry(id).state.lock().release(Holder::Command);
+            manager.fresh_survey(TIMEOUT).await?;
+            if let Some(name) = held {
+                manager.release(&Holder::Command(name));
             }
             for name in names {
                 complete(manager, name).await?;
@@ -138,21 +135,30 @@ async fn hold(manager: &Manager, role: &str, name: &str, is_template: bool) -> R
         entry.note_copy();
     }
     entry.state.lock().used = None;
-    manager.hold(&entry, Holder::Command, TIMEOUT).await
+    manager.hold(&entry, Holder::Command(name.to_owned()), TIMEOUT).await?;
+    if !is_template {
+        // Earlier failures to start the instance must not be reported as failures of this command.
+        entry.state.lock().failure = None;
+    }
+    Ok(())
 }
 
-/// Applies the rows and the sequence ranges of all nodes.
+/// Applies the rows and the sequence ranges of all nodes. A template that the agent cannot connect to is copied as it
+/// is; a node whose own template differs receives the contents from the stream.
 async fn prepare_template(manager: &Manager, entry: &Entry) -> Result<()> {
     let id = entry.id;
     if entry.is_copy_expected() && !entry.is_used_within(IDLE_MIN) {
         // Otherwise a series of copies would restart the replication too often for a suspension.
         let started = Instant::now();
-        while manager.is_active(id) && started.elapsed() < IDLE_MIN {
+        while manager.is_active(id) && !manager.is_locked_out(id) && started.elapsed() < IDLE_MIN {
             sleep(POLL).await;
         }
     }
     let was_suspended = !manager.is_active(id);
-    manager.catch_up(Some(id), TIMEOUT).await?;
+    let is_locked_out = manager.is_locked_out(id);
+    if !is_locked_out {
+        manager.catch_up(Some(id), TIMEOUT).await?;
+    }
     if let Some(instance) = entry.instance() {
         let client = instance.replication.shared_sql().await?;
         let is_complete = client.query("select from synapsedb.placement", &[]).await?.is_empty();
@@ -161,7 +167,7 @@ async fn prepare_template(manager: &Manager, entry: &Entry) -> Result<()> {
             "a database with partially stored tables cannot be a template; copy it with pg_dump"
         );
     }
-    if was_suspended && !manager.is_active(id) {
+    if is_locked_out || was_suspended && !manager.is_active(id) {
         return Ok(());
     }
     // Every node with recent writes has a running instance now.
@@ -183,6 +189,8 @@ async fn complete(manager: &Manager, name: String) -> Result<()> {
     let (id, here) = (await_agreement(manager, &name, |_| true).await?, manager.here());
     let mut target = VersionVector::new();
     match id {
+        // Nothing can be published. The other nodes still verify that they have the initial contents.
+        Some(id) if manager.is_locked_out(id) => {}
         Some(id) => {
             // Publishing starts only once a majority has created the database.
             let started = Instant::now();

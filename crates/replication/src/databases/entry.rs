@@ -180,18 +180,18 @@ pub(super) struct Hold {
     pub(super) since: Instant,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// A client's statement. The requests of routers do not identify it.
-    Command,
+    /// A client's statement, identified by the name that the database had before it.
+    Command(String),
     /// The creation of this database from the held template.
     NewClone(DatabaseId),
 }
 
 impl EntryState {
     /// Removes the holder's latest hold, unless it has expired.
-    pub(super) fn release(&mut self, holder: Holder) {
-        if let Some(index) = self.holds.iter().rposition(|hold| hold.holder == holder) {
+    pub(super) fn release(&mut self, holder: &Holder) {
+        if let Some(index) = self.holds.iter().rposition(|hold| hold.holder == *holder) {
             self.holds.remove(index);
         }
     }
@@ -204,12 +204,13 @@ mod tests {
     #[test]
     fn release_keeps_the_holds_of_other_holders() {
         let [first, second] = [1, 2].map(|id| Holder::NewClone(DatabaseId(id)));
-        let holds =
-            [first, Holder::Command, second].map(|holder| Hold { holder, since: Instant::now() });
+        let [old, new] = ["old", "new"].map(|name| Holder::Command(name.to_owned()));
+        let holds = [&first, &old, &new, &second]
+            .map(|holder| Hold { holder: holder.clone(), since: Instant::now() });
         let mut state = EntryState { holds: holds.into(), ..EntryState::default() };
-        for holder in [first, first, Holder::Command] {
+        for holder in [&first, &first, &old, &old] {
             state.release(holder);
         }
-        assert!(state.holds.iter().map(|hold| hold.holder).eq([second]));
+        assert!(state.holds.iter().map(|hold| &hold.holder).eq([&new, &second]));
     }
 }

@@ -306,6 +306,25 @@ impl Manager {
         Ok(())
     }
 
+    /// Removes a hold from the database that `holder` has held the longest, whatever its name is now.
+    pub(super) fn release(&self, holder: &Holder) {
+        let entries: Vec<_> = self.entries.lock().values().cloned().collect();
+        let held = entries.iter().filter_map(|entry| {
+            let since = entry.state.lock().holds.iter().find(|hold| hold.holder == *holder)?.since;
+            Some((since, entry))
+        });
+        if let Some((_, entry)) = held.min_by_key(|(since, _)| *since) {
+            entry.state.lock().release(holder);
+        }
+    }
+
+    /// Whether the replication of a database has stopped here, and cannot start until the database allows connections.
+    pub(super) fn is_locked_out(&self, id: DatabaseId) -> bool {
+        let instance = self.entry(id).instance().filter(|_| self.is_active(id));
+        self.last_survey().get(id).is_some_and(|found| found.refuses_connections)
+            && instance.is_none_or(|instance| !instance.node().activity.is_publishing())
+    }
+
     pub(super) fn wake_unless_running(&self, entry: &Entry) {
         if entry.instance().is_none() {
             self.wake.notify_one();

@@ -20,6 +20,8 @@ use synapsedb_replica::this_node::origin::{origin_name, parse_origin_name};
 pub(super) struct Observed {
     pub(super) oid: u32,
     pub(super) local: LocalDatabase,
+    /// `ALLOW_CONNECTIONS false`, which also applies to the agent.
+    pub(super) refuses_connections: bool,
     /// The position of its slot; absent if the slot is missing or lost.
     pub(super) confirmed: Option<Lsn>,
     pub(super) has_next_slot: bool,
@@ -75,6 +77,7 @@ impl Survey {
             survey.databases.push(Observed {
                 oid: row.get("oid"),
                 local,
+                refuses_connections: row.get("refuses_connections"),
                 confirmed: None,
                 has_next_slot: false,
                 is_written: false,

@@ -202,7 +202,9 @@ impl Reconciler<'_> {
             // A waiting commit delays those of all databases, and makes the command fail anyway.
             let (holds, limit) =
                 (&mut entry.state.lock().holds, if is_awaited { INTERVAL * 2 } else { WAIT_MAX });
-            holds.retain(|hold| hold.since.elapsed() < limit);
+            if holds.extract_if(.., |hold| hold.since.elapsed() >= limit).count() > 0 {
+                tracing::info!("stopped waiting for a command on database \"{}\"", found.name());
+            }
             !holds.is_empty()
         };
         match (&instance, &database.suspended) {
@@ -288,6 +290,7 @@ async fn attempt(
 ) -> Arc<Entry> {
     tracing::debug!(database = manager.name_of(entry.id), "{operation:?}");
     let is_start = operation == Operation::Start;
+    let is_step = matches!(operation, Operation::Step(_));
     let Err(error) = perform(&manager, &entry, operation, &survey).await else {
         entry.state.lock().failure.take_if(|_| !is_start);
         return entry;
@@ -310,7 +313,14 @@ async fn attempt(
     }
     let count = earlier.map_or(0, |(count, _)| count).saturating_add(1);
     entry.state.lock().failure = Some((count, error));
-    sleep((INTERVAL / 2).saturating_mul(count).min(pause_max)).await;
+    let retry_at = Instant::now() + (INTERVAL / 2).saturating_mul(count).min(pause_max);
+    while Instant::now() < retry_at {
+        sleep(INTERVAL / 2).await;
+        // A holder waits for the end of this pause. A step would be retried despite the hold.
+        if !is_step && !entry.state.lock().holds.is_empty() {
+            break;
+        }
+    }
     entry
 }
 

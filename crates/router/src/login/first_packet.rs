@@ -12,6 +12,8 @@ const SHORTEST: usize = 8;
 /// The newest minor version of the protocol that is spoken, whatever the servers speak. All that 3.2 changed is that a
 /// cancel key may have 4 to 256 bytes; ours have 4.
 const MINOR_MAX: u16 = 2;
+/// PostgreSQL truncates the role name and the database name to this length (`NAMEDATALEN - 1`).
+const NAME_BYTES_MAX: usize = 63;
 
 /// Why a first packet is refused.
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +113,11 @@ impl StartupPacket {
             parameters.into_iter().partition(|(name, _)| name.starts_with("_pq_."));
         let protocol_options = options.into_iter().map(|(name, _)| name).collect();
         let settings = startup_settings::take(&mut parameters);
+        for (name, value) in &mut parameters {
+            while value.len() > NAME_BYTES_MAX && matches!(name.as_str(), "user" | "database") {
+                value.pop();
+            }
+        }
         Self { minor, parameters, protocol_options, settings }
     }
 

@@ -219,7 +219,7 @@ impl ResponseForwarder<'_> {
         self.completion.maintenance.failed();
         self.settings.effects.note_error(body);
         self.settings.custom.note_error();
-        self.completion.databases.failed();
+        self.completion.databases.failed(body);
         // After COPY by Execute, the server skips messages up to a Sync, and has ignored any Sync before the data.
         if was_copying && server.expected.cycles() == 0 {
             self.client.inbox.set_batch_open(true);

@@ -1,20 +1,29 @@
 //! Makes statements wait until a new or suspended database is replicated, and accompanies the statements that create,
 //! rename, copy or drop a database.
 
+use futures_util::future::join_all;
 use synapsedb_cluster::database_service::Admission;
 use synapsedb_core::ids::NodeId;
+use synapsedb_pg::sql::split_accepted;
 use synapsedb_pg::sql::statement::{self, DatabaseCommand};
 
 use super::drop_database;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
-use crate::wire::messages::{Failure, put_warning};
+use crate::wire::messages::{Failure, error_field, put_warning};
 
 /// What a message waits for.
-pub(crate) enum DatabaseWait {
-    Admission,
-    Command(Box<DatabaseCommand>),
+pub(crate) struct DatabaseWait {
+    needs_admission: bool,
+    commands: Box<[PendingCommand]>,
+}
+
+struct PendingCommand {
+    command: DatabaseCommand,
+    /// Its query string has other statements, so it can have committed despite an error.
+    is_in_script: bool,
+    may_have_failed: bool,
 }
 
 #[derive(Default)]
@@ -24,9 +33,9 @@ pub(crate) struct DatabaseState {
     /// The node that has reported that the session's database is local to it.
     local_to: Option<NodeId>,
     /// The commands of the current transaction.
-    commands: Vec<DatabaseCommand>,
-    /// Idle connections to a database are closed while this exists.
-    closing: Option<std::rc::Rc<()>>,
+    commands: Vec<PendingCommand>,
+    /// Idle connections to a database are closed while its guard exists.
+    closing: Vec<std::rc::Rc<()>>,
 }
 
 impl DatabaseState {
@@ -34,10 +43,17 @@ impl DatabaseState {
         !self.commands.is_empty()
     }
 
-    /// The server has reported an error, so the last command has changed no name.
-    pub(crate) fn failed(&mut self) {
-        if let Some(command) = self.commands.last_mut() {
-            command.names.clear();
+    /// Takes the body of an ErrorResponse.
+    pub(crate) fn failed(&mut self, body: &[u8]) {
+        for pending in &mut self.commands {
+            pending.may_have_failed |= pending.is_in_script;
+        }
+        if let Some(last) = self.commands.last_mut().filter(|last| !last.may_have_failed) {
+            last.may_have_failed = true;
+            // The client has learned that the database exists, but another session may still be creating it.
+            if !matches!(error_field(body, b'C'), Some("42P04" | "23505")) {
+                last.command.names.clear();
+            }
         }
     }
 
@@ -56,15 +72,19 @@ impl DatabaseState {
         server: &Connection,
         text: &[u8],
     ) -> Option<DatabaseWait> {
-        // SELECT, INSERT, UPDATE and BEGIN need no closer examination.
-        let may_be_command =
-            !text.first().is_some_and(|first| b"siub".contains(&first.to_ascii_lowercase()));
-        if may_be_command && let Some(command) = statement::database_command(text) {
-            return Some(DatabaseWait::Command(Box::new(command)));
-        }
+        let commands = commands_in(text);
+        let needs_admission = commands.iter().all(|pending| pending.is_in_script)
+            && self.needs_admission(context, server);
+        (needs_admission || !commands.is_empty())
+            .then(|| DatabaseWait { needs_admission, commands: commands.into() })
+    }
+
+    fn needs_admission(&self, context: &SessionContext, server: &Connection) -> bool {
         let (cluster, name) = (context.cluster(), &context.account.database);
-        let databases = cluster.databases.as_ref().filter(|_| !cluster.is_main(name))?;
-        let must_wait = match databases.find(name) {
+        let Some(databases) = cluster.databases.as_ref().filter(|_| !cluster.is_main(name)) else {
+            return false;
+        };
+        match databases.find(name) {
             Some(database) => context.route().to == Endpoint::Write && database.note_use(),
             // The adoption of a local database waits for its open transactions.
             None => {
@@ -72,8 +92,7 @@ impl DatabaseState {
                     && self.local_to != Some(server.node())
                     && !databases.is_local(name)
             }
-        };
-        must_wait.then_some(DatabaseWait::Admission)
+        }
     }
 
     /// Fails if the session must end instead of running the statement.
@@ -84,21 +103,21 @@ impl DatabaseState {
         node: NodeId,
     ) -> Result<(), Failure> {
         let cluster = context.cluster();
-        match wait {
-            DatabaseWait::Admission => self.admit(context, node).await?,
-            DatabaseWait::Command(command) => {
-                // The server then reports that the database is in use.
-                if let Some(databases) = &cluster.databases
-                    && let Err(error) =
-                        databases.prepare(node, &context.account.user, &command).await
-                {
-                    tracing::info!("could not close the agent's sessions in a database: {error:#}");
-                }
-                if let Some(name) = &command.exclusive {
-                    self.closing = Some(drop_database::begin(&context.worker, name.clone()));
-                }
-                self.commands.push(*command);
+        if wait.needs_admission {
+            self.admit(context, node).await?;
+        }
+        for pending in wait.commands {
+            // The server then reports that the database is in use.
+            if let Some(databases) = &cluster.databases
+                && let Err(error) =
+                    databases.prepare(node, &context.account.user, &pending.command).await
+            {
+                tracing::info!("could not close the agent's sessions in a database: {error:#}");
             }
+            if let Some(name) = &pending.command.exclusive {
+                self.closing.push(drop_database::begin(&context.worker, name.clone()));
+            }
+            self.commands.push(pending);
         }
         self.has_waited = true;
         Ok(())
@@ -129,10 +148,17 @@ impl DatabaseState {
         out: &mut Vec<u8>,
         node: NodeId,
     ) {
-        self.closing = None;
-        for command in std::mem::take(&mut self.commands) {
-            if let Some(databases) = &context.cluster().databases
-                && let Err(error) = databases.complete(node, command).await
+        self.closing.clear();
+        let commands = std::mem::take(&mut self.commands);
+        let Some(databases) = &context.cluster().databases else { return };
+        // The calls are concurrent because one command can wait for a database that a later command holds.
+        let calls: Vec<_> = commands
+            .iter()
+            .map(|pending| databases.complete(node, pending.command.clone()))
+            .collect();
+        for (result, pending) in join_all(calls).await.into_iter().zip(&commands) {
+            if let Err(error) = result
+                && !pending.may_have_failed
             {
                 let message = format!(
                     "the statement has succeeded on node {node}, but has not reached all running nodes"
@@ -142,4 +168,31 @@ impl DatabaseState {
             }
         }
     }
+}
+
+/// The commands of a query string.
+fn commands_in(text: &[u8]) -> Vec<PendingCommand> {
+    let read = |text: &[u8], is_in_script: bool| {
+        let command = statement::database_command(text)?;
+        Some(PendingCommand { command, is_in_script, may_have_failed: false })
+    };
+    let mentions = |word: &str| {
+        text.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+    };
+    // The server accepts only a rename together with other statements.
+    if text.trim_ascii_end().split_last().is_some_and(|(_, rest)| rest.contains(&b';'))
+        && mentions("rename")
+        && mentions("database")
+        && let Ok(statements) = split_accepted(&String::from_utf8_lossy(text))
+    {
+        return statements
+            .iter()
+            .filter_map(|one| read(one.text.as_bytes(), statements.len() > 1))
+            .collect();
+    }
+    // SELECT, INSERT, UPDATE and BEGIN need no closer examination.
+    if text.first().is_some_and(|first| b"siub".contains(&first.to_ascii_lowercase())) {
+        return Vec::new();
+    }
+    read(text, false).into_iter().collect()
 }
