@@ -51,12 +51,27 @@ $begin$;
 -- Has the other nodes run a statement of pg_dump as a role. Without a role, it runs as the owner of `extension` or as the agent.
 create or replace function synapsedb.copy_statement(tag text, statement text, role text, extension text, settings jsonb)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $statement$
+declare
+    -- The database may have another name when a node runs this.
+    on_database constant text := 'begin execute format(%L, current_database(), %L); end';
+    needs_grant boolean;
 begin
     role := coalesce((select pg_get_userbyid(extowner) from pg_extension where extname = extension), role, current_user);
+    -- These commands need CREATE on the database, which has its default privileges on the other nodes until the copy ends.
+    needs_grant := tag in ('CREATE EXTENSION', 'CREATE PUBLICATION') and exists (select from pg_authid r, pg_database
+        where rolname = role and datname = current_database() and not rolsuper and r.oid <> datdba);
+    if needs_grant then
+        perform synapsedb.tell_statement('GRANT',
+            format('do %L', format(on_database, 'grant create on database %I to %I', role)), current_user);
+    end if;
     perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true, 'role', role,
         'search_path', case when tag ~ 'INDEX$' then 'pg_catalog, public, pg_temp' else 'pg_catalog, pg_temp' end,
         'settings', settings || jsonb_build_object('synapsedb.creator', (select node::text from synapsedb.node),
             'synapsedb.ordinary_role', (not pg_has_role(role::name, 10::oid, 'usage'))::text))::text);
+    if needs_grant then
+        perform synapsedb.tell_statement('REVOKE',
+            format('do %L', format(on_database, 'revoke create on database %I from %I', role)), current_user);
+    end if;
 end
 $statement$;
 
