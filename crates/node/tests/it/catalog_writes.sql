@@ -149,3 +149,7 @@ begin
         assert not exists (table synapsedb.large_object) and not exists (table pg_largeobject_metadata);
     end loop;
 end $large_objects$;
+
+do $extension$ begin
+    assert fails('drop extension synapsedb cascade', '2BP01');
+end $extension$;

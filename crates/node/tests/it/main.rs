@@ -88,6 +88,7 @@ mod split;
 mod stale_reads;
 mod streaming;
 mod switchover;
+mod test_suites;
 mod tls;
 mod tls_required;
 mod two_phase;

@@ -50,6 +50,7 @@ const LEFTOVERS: &str = "
     union all select tgname::text from pg_trigger where tgname ~ 'synapsedb'
     union all select extname::text from pg_extension where extname = 'synapsedb'
     union all select rolname::text from pg_roles where rolname ~ '^synapsedb_rls_'
+    union all select viewname::text from pg_views where definition ~ 'synapsedb'
     union all select evtname::text from pg_event_trigger
     union all select pubname::text from pg_publication
     union all select slot_name::text from pg_replication_slots

@@ -5,6 +5,12 @@ insert into pg_catalog.pg_extension (oid, extname, extowner, extnamespace, extre
     select 16383, 'synapsedb', n.nspowner, n.oid, false, '1' from pg_catalog.pg_namespace n
     where n.nspname = 'synapsedb' and not exists (select from pg_catalog.pg_extension where oid = 16383);
 
+-- Dropping the extension would drop its members, including any event trigger that could refuse the command. As an internal part
+-- of a system object, the extension cannot be dropped, either directly or by CASCADE.
+insert into pg_catalog.pg_depend (classid, objid, objsubid, refclassid, refobjid, refobjsubid, deptype)
+    values ('pg_catalog.pg_extension'::pg_catalog.regclass, 16383, 0,
+        'pg_catalog.pg_namespace'::pg_catalog.regclass, 'pg_catalog'::pg_catalog.regnamespace, 0, 'i');
+
 with own as (
     select oid from pg_catalog.pg_namespace where nspname = 'synapsedb'
     union all
@@ -13,7 +19,7 @@ with own as (
         where c.oid = pg_catalog.to_regclass('pglogical.subscription') and c.relkind = 'v'),
 hidden (class, object, rights) as (
     select 'pg_catalog.pg_namespace'::pg_catalog.regclass, n.oid, n.nspacl from pg_catalog.pg_namespace n
-        where n.oid in (select oid from own)
+        where n.oid in (select oid from own) or n.nspname = 'pg_synapsedb'
     union all
     select 'pg_catalog.pg_class'::pg_catalog.regclass, c.oid, c.relacl from pg_catalog.pg_class c
         where c.relnamespace in (select oid from own) and c.relkind in ('r', 'v', 'S')

@@ -41,7 +41,40 @@ begin
     end loop;
 end
 $refuse$;
-revoke all on function synapsedb.refuse_removal(), synapsedb.refuse_trigger_change() from public;
+
+-- Makes the system views that list tables, views and sequences omit the internal ones, or restores their definitions.
+create or replace function synapsedb.set_listing_filters(is_filtered boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $filters$
+declare
+    -- The alias of synapsedb.subscription. pglogical's own relation of that name is a table.
+    alias constant text := $$('pglogical', 'subscription', 'VIEW')$$;
+    listing record;
+    query text;
+begin
+    for listing in select *
+        from (values ('pg_catalog.pg_tables', 'schemaname', null),
+                ('pg_catalog.pg_views', 'schemaname', $$viewname, 'VIEW'$$),
+                ('pg_catalog.pg_sequences', 'schemaname', null),
+                ('information_schema.tables', 'table_schema', 'table_name, table_type'),
+                ('information_schema.views', 'table_schema', $$table_name, 'VIEW'$$),
+                ('information_schema.sequences', 'sequence_schema', null)) v (name, schema_column, name_and_type),
+            pg_get_viewdef(to_regclass(name)) definition
+        where case when is_filtered then definition !~ 'pg_synapsedb' else definition ~ 'synapsedb' end
+    loop
+        -- A filtered view has its original definition as a subquery.
+        query := coalesce(substring(listing.definition from 'FROM [(](.*)[)] listed[[:space:]]'), rtrim(listing.definition, ';'));
+        if is_filtered then
+            query := format($$select * from (%s) listed where %I not in ('synapsedb', 'pg_synapsedb')$$, query, listing.schema_column);
+            if listing.name_and_type is not null then
+                query := format('%s and (%I, %s) <> %s', query, listing.schema_column, listing.name_and_type, alias);
+            end if;
+        end if;
+        execute format('create or replace view %s as %s', listing.name, query);
+    end loop;
+end
+$filters$;
+revoke all on function synapsedb.refuse_removal(), synapsedb.refuse_trigger_change(),
+    synapsedb.set_listing_filters(boolean) from public;
 
 do $protect$
 declare
@@ -50,7 +83,6 @@ declare
     -- The rows of these tables, and of those without columns, do not outlive their transaction. No other transaction can delete
     -- them, and a DELETE trigger would slow down commits and apply workers.
     transient constant name[] := '{borrowed_row, ddl, pending_vote, referenced_row, skipped_check, stream_control, told_value}';
-    listing record;
 begin
     -- The conflict log is only informational.
     perform synapsedb.put_internal_trigger(c.oid, 'synapsedb_internal', 'synapsedb.refuse_removal',
@@ -65,13 +97,6 @@ begin
             execute function synapsedb.refuse_trigger_change();
         alter event trigger synapsedb_protect_triggers enable always;
     end if;
-    for listing in select *
-        from (values ('information_schema.tables', 'table_schema'), ('pg_catalog.pg_tables', 'schemaname')) v (name, schema_column),
-            pg_catalog.pg_get_viewdef(pg_catalog.to_regclass(name)) definition
-        where definition !~ 'synapsedb'
-    loop
-        execute pg_catalog.format('create or replace view %s as select * from (%s) listed where %I <> %L',
-            listing.name, pg_catalog.rtrim(listing.definition, ';'), listing.schema_column, 'synapsedb');
-    end loop;
+    perform synapsedb.set_listing_filters(true);
 end
 $protect$;

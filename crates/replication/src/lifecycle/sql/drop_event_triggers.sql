@@ -50,5 +50,12 @@ drop event trigger if exists synapsedb_acquire_ddl_lock;
 drop event trigger if exists synapsedb_drain_changed;
 drop event trigger if exists synapsedb_drain_dropped;
 drop event trigger if exists synapsedb_protect_triggers;
+do $listings$
+begin
+    if pg_catalog.to_regproc('synapsedb.set_listing_filters') is not null then
+        perform synapsedb.set_listing_filters(false);
+    end if;
+end
+$listings$;
 drop publication if exists synapsedb;
 drop schema if exists pg_synapsedb cascade
