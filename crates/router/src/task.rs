@@ -45,6 +45,8 @@ const SWEEPS_OF_PERIOD: u32 = 60;
 /// So long a connection may be idle that no client can want: PostgreSQL waits five seconds for the sessions of a
 /// database that is to be dropped.
 const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
+/// The same for the main database, which cannot be dropped. Its clients may connect for each request.
+const MAIN_CLIENTLESS_MAX: Duration = Duration::from_secs(30);
 /// A client that has asked within this time is expected to ask again soon.
 const BUSY_WITHIN: Duration = Duration::from_millis(200);
 /// After a failed accept (no file descriptor left, mostly): a rest instead of a spin.
@@ -417,14 +419,18 @@ impl Thread {
 
     /// Looks at what has been idle for too long.
     fn sweep(&self) {
-        let servers = &self.worker().servers;
+        let (servers, cluster) = (&self.worker().servers, &self.worker().routes.cluster);
         let idle_max = Duration::from_millis(servers.config().server_idle_timeout_ms);
         self.sweeps.set((self.sweeps.get() + 1) % SWEEPS_OF_PERIOD);
         for account in servers.accounts() {
             let is_unused = account.clients.get() == 0
-                || !idle_max.is_zero()
-                    && self.worker().routes.cluster.is_suspended(&account.database);
-            let idle_max = if is_unused { CLIENTLESS_MAX } else { idle_max };
+                || !idle_max.is_zero() && cluster.is_suspended(&account.database);
+            let idle_max = match is_unused {
+                false => idle_max,
+                true if !cluster.is_main(&account.database) => CLIENTLESS_MAX,
+                true if idle_max.is_zero() => MAIN_CLIENTLESS_MAX,
+                true => idle_max.min(MAIN_CLIENTLESS_MAX),
+            };
             let least = connections_min(servers, &account);
             for pool in account.pools() {
                 pool.sweep(idle_max, least);
