@@ -61,7 +61,7 @@ create or replace function synapsedb.is_tracked(run synapsedb.sequence, mark reg
 returns boolean language sql
     return mark is not null and synapsedb.is_in_run(run, used)
         and (value between symmetric (run).low and (run).high or ((run).previous_run @> value::numeric) is true) is not false
-        and ((pg_catalog.pg_sequence_last_value(mark) - value::numeric) * step < 0) is not false;
+        and ((pg_catalog.pg_sequence_last_value(mark) - value::numeric) * step < 0) is true;
 
 -- Records a value that this session has drawn, and returns whether no node can have inserted it before.
 drop function if exists synapsedb.accept_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint, boolean);
@@ -273,6 +273,8 @@ begin
         elsif pg_sequence_last_value(m.mark) is null then
             perform pg_advisory_xact_lock(1398361620, m.guarded::oid::integer);
             perform setval(m.mark, coalesce(pg_sequence_last_value(m.mark), synapsedb.used_value(m.guarded)));
+            -- The sequence may have been set back before the crash.
+            perform synapsedb.leave_run(m.run) where (m.run).low is not null;
         elsif pg_sequence_last_value(m.mark) = synapsedb.closed_mark((m.run).increment) then
             perform synapsedb.leave_run(synapsedb.misplaced_run(m.guarded))
             where synapsedb.is_in_run(m.run, synapsedb.used_value(m.guarded));
