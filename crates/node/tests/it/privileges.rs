@@ -59,6 +59,8 @@ async fn every_function_pins_its_search_path() {
         "first_argument|f|t",
         // Runs a part of the caller's query, with the caller's privileges.
         "gather_shards|f|t",
+        // Contains only qualified names.
+        "guard|f|t",
         // Commits, which a SET clause forbids. Only the agent can call it.
         "look_at_sequences|f|f",
         // Like gather_shards.

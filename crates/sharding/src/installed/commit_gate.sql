@@ -18,8 +18,14 @@ $queue$;
 create or replace function synapsedb.pass_commit_gate() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $pass$
 declare
-    probe text := current_setting('synapsedb.gate_probe', true);
+    probe text;
 begin
+    -- The usual commits need no probe. A Sync message has no query.
+    if coalesce(current_query(), 'commit') = any ('{commit,commit;,COMMIT,COMMIT;}') then
+        lock table synapsedb.commit_gate in row exclusive mode;
+        return null;
+    end if;
+    probe := current_setting('synapsedb.gate_probe', true);
     if probe = 'queued' and pg_trigger_depth() > 1 then
         probe := set_config('synapsedb.gate_probe', 'fired', true);
         return null;
@@ -49,9 +55,12 @@ $trigger$;
 -- Queues the trigger once per transaction: a second one would mistake the deferral by the first for the commit.
 create or replace function synapsedb.queue_commit_gate() returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $queue$
+declare
+    ignored text;
 begin
     if current_setting('synapsedb.awaits_gate', true) is distinct from 'on' then
-        perform set_config('synapsedb.awaits_gate', 'on', true), synapsedb.queue_gate_trigger();
+        -- An assignment is cheaper than PERFORM.
+        ignored := set_config('synapsedb.awaits_gate', 'on', true) || synapsedb.queue_gate_trigger()::text;
     end if;
 end
 $queue$;

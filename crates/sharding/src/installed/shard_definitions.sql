@@ -9,6 +9,8 @@ begin
     end if;
 end
 $install$;
+-- The plans of its callers contain the result. A new body invalidates them.
+alter function synapsedb.definition_digests() immutable;
 
 -- `known` is an array of the router's digests and of the statement's other names. The guard calls this function while the statement's
 -- relations are locked. Returns false if one of the names denotes a temporary view, which has no digest.

@@ -2,19 +2,40 @@
 -- statistics object on guard(), which the planner evaluates for every reference to the table. A router precedes each statement with a
 -- permit, which is the JSON of synapsedb_cross_shard::Permit in the setting synapsedb.permit.
 
-create or replace function synapsedb.guard(target oid) returns boolean language plpgsql immutable parallel safe
-set search_path = pg_catalog, pg_temp as $guard$
+create or replace function synapsedb.may_reindex() returns boolean language sql
+    return pg_catalog.strpos(pg_catalog.lower(pg_catalog.left(pg_catalog.current_query(), 500) collate "C"), 'reindex') > 0;
+
+-- The usual case of check_read(): a statement of the client that may read any table, and whose router knows the definitions.
+create or replace function synapsedb.is_usual_read(permit jsonb, stack text, digests jsonb) returns boolean language sql
+    return pg_catalog.strpos(stack, e'\n') = 0 and permit ? 'depth' and not permit ? 'tables' and pg_catalog.pg_my_temp_schema() = 0
+        and digests @> (permit #> '{digests,0}') and not digests ?| (permit #>> '{digests,1}')::text[] and not synapsedb.may_reindex();
+
+create or replace function synapsedb.current_permit() returns jsonb language sql stable parallel safe
+    return nullif(pg_catalog.current_setting('synapsedb.permit', true), '')::jsonb;
+
+-- It contains only qualified names, because setting search_path would cost more than the usual check.
+create or replace function synapsedb.guard(target oid) returns boolean language plpgsql immutable parallel safe as $guard$
 declare
-    permit constant jsonb := nullif(current_setting('synapsedb.permit', true), '');
-    stack text;
+    permit constant pg_catalog.jsonb := synapsedb.current_permit();
+    stack pg_catalog.text;
 begin
-    if strpos(lower(left(current_query(), 500) collate "C"), 'reindex') > 0 then
+    get diagnostics stack = pg_context;
+    if synapsedb.is_usual_read(permit, stack, synapsedb.definition_digests()) then
+        return true;
+    end if;
+    return synapsedb.check_read(target, permit, stack);
+end
+$guard$;
+
+create or replace function synapsedb.check_read(target oid, permit jsonb, stack text) returns boolean language plpgsql stable
+parallel safe set search_path = pg_catalog, pg_temp as $check$
+begin
+    if synapsedb.may_reindex() then
         perform synapsedb.check_reindex(target);
     end if;
     if permit is null and current_setting('synapsedb.endpoint', true) is distinct from 'on' then
         return true;
     end if;
-    get diagnostics stack = pg_context;
     if strpos(stack, chr(10)) > 0 and permit ->> 'depth' is distinct from 'any' then
         if synapsedb.is_internal_read(target, stack) then
             return true;
@@ -29,7 +50,7 @@ begin
     end if;
     return synapsedb.reject_unplanned(target);
 end
-$guard$;
+$check$;
 
 -- WHEN OTHERS does not catch this error. Routers report it as 0A000.
 create or replace function synapsedb.reject_unplanned(target regclass) returns boolean language plpgsql stable parallel safe

@@ -1,6 +1,7 @@
 //! Examines the statements in a database with partially stored tables. One that needs shards of other nodes is
 //! rewritten to read them, is preceded by a statement that borrows the rows it may change, or is refused.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -41,16 +42,25 @@ struct Statement {
     shards: ShardSet,
 }
 
-fn verb(statement: &[u8]) -> String {
-    effects::names(&statement[..statement.len().min(32)])
+/// The usual statements need no lexer.
+fn usual_verb(statement: &[u8]) -> Option<&'static str> {
+    let word = statement.get(..7)?.strip_suffix(b" ")?;
+    ["select", "insert", "update", "delete"]
         .into_iter()
-        .next()
-        .unwrap_or_else(|| "select".to_owned())
+        .find(|verb| word.eq_ignore_ascii_case(verb.as_bytes()))
+}
+
+fn verb(statement: &[u8]) -> Cow<'static, str> {
+    if let Some(verb) = usual_verb(statement) {
+        return verb.into();
+    }
+    let names = effects::names(&statement[..statement.len().min(32)]);
+    names.into_iter().next().map_or("select".into(), Cow::Owned)
 }
 
 fn takes_snapshot(statement: &[u8]) -> bool {
     let verb = verb(statement);
-    !WITHOUT_SNAPSHOT.split(' ').any(|known| known == verb)
+    usual_verb(statement).is_some() || !WITHOUT_SNAPSHOT.split(' ').any(|known| known == verb)
 }
 
 /// Whether a statement can call the planner.
