@@ -39,8 +39,8 @@ pub trait ShardService: Send + Sync {
     fn leased_shards(&self, database: DatabaseId, node: NodeId, catalog: &Arc<Catalog>)
     -> ShardSet;
 
-    /// Has a node catch up in the background, for a transaction that is open until the result is dropped.
-    fn start_catch_up(&self, database: DatabaseId, node: NodeId) -> Arc<()>;
+    /// Has a node catch up in the background.
+    fn start_catch_up(&self, database: DatabaseId, node: NodeId);
 
     /// Relays the notifications of a channel between the nodes, from the next [`Self::catch_up`] until the result is
     /// dropped.

@@ -21,6 +21,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_replication as replication;
 use tokio::sync::{Mutex, watch};
 
+use crate::gathering::Gathering;
 use crate::routing::Routing;
 
 /// The timeout of one call to a peer, and the interval of the loops.
@@ -41,6 +42,7 @@ pub(crate) struct Agent {
     pub(crate) catalog: Mutex<Option<(VersionVector, Arc<CatalogText>)>>,
     /// When the other owners were last asked for their positions, and the result.
     pub(crate) positions: Mutex<Option<(Instant, VersionVector)>>,
+    pub(crate) gathering: Gathering,
     pub(crate) metrics: Metrics,
 }
 
@@ -108,6 +110,7 @@ impl Agent {
             gate_version: watch::Sender::new(0),
             catalog: Mutex::default(),
             positions: Mutex::default(),
+            gathering: Gathering::default(),
             metrics,
         }
     }

@@ -26,7 +26,12 @@ pub(crate) fn serve(agent: &Arc<Agent>) {
 
 /// Waits without a timeout. Concurrent callers share one round of requests.
 pub(crate) async fn with_owners(agent: &Agent) -> Result<()> {
-    let (called, mut last) = (Instant::now(), agent.positions.lock().await);
+    with_owners_at(agent, Instant::now()).await
+}
+
+/// Like [`with_owners`], for the commits that were acknowledged before `called`.
+pub(crate) async fn with_owners_at(agent: &Agent, called: Instant) -> Result<()> {
+    let mut last = agent.positions.lock().await;
     let target = match last.as_ref().filter(|(asked, _)| *asked > called) {
         Some((_, target)) => target.clone(),
         None => last.insert((Instant::now(), positions(agent).await?)).1.clone(),

@@ -4,7 +4,7 @@
 //! **Runs on:** every node; only the primary starts moves. **Invariant:** a node commits to a shard without a vote only
 //! after it has applied every earlier write to that shard.
 //!
-//! **Layers:** `installed` · `owner` ←
+//! **Layers:** `gathering` · `installed` · `owner` ←
 //! `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
 //! `move_job` · `redundancy` ← `gate` · `lease` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
 
@@ -14,6 +14,7 @@ mod balancer;
 mod catalog;
 mod catch_up;
 mod gate;
+mod gathering;
 pub mod installed;
 mod lease;
 mod move_job;

@@ -1,7 +1,6 @@
 //! What this node's router knows about one shard owner: when it last caught up, and the read lease that it has granted.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
@@ -12,13 +11,14 @@ use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_replication::READ_LEASE;
+use tokio::sync::{Semaphore, watch};
 
 const LEASE_MS: u64 = READ_LEASE.as_millis() as u64;
 /// The end of a lease is not used. That allows for clock drift, and lets a transaction's round start before any DDL
 /// commits, which could wait for the transaction's locks.
 const MARGIN_MS: u64 = 50;
-/// How long the round of a transaction may wait, so that it can serve concurrent transactions too.
-const ROUND_DELAY: Duration = Duration::from_millis(20);
+/// Up to this number of requests in progress, a transaction sends its own, which can still join the owner's next round.
+const REQUESTS_MAX: usize = 4;
 
 /// The epoch and the version of the shard map.
 pub(crate) type Ownership = (Epoch, u64);
@@ -33,16 +33,20 @@ pub(crate) struct Grant {
     pub(crate) digest: u64,
 }
 
-#[derive(Default)]
 pub(crate) struct Owner {
-    /// The start and the result of the last request to catch up.
-    last: Mutex<Option<(Instant, CatchUpResult)>>,
-    /// Locked during such a request.
-    turn: tokio::sync::Mutex<()>,
-    /// Each open transaction that has not waited yet holds a reference.
-    pub(crate) transactions: Arc<()>,
-    is_scheduled: AtomicBool,
+    /// The start and the result of the latest request to catch up that has ended.
+    last: watch::Sender<Option<(Instant, CatchUpResult)>>,
+    /// The start of the latest request.
+    started: Mutex<Option<Instant>>,
+    requests: Semaphore,
     lease: Mutex<Lease>,
+}
+
+impl Default for Owner {
+    fn default() -> Self {
+        let (last, started, lease) = Default::default();
+        Self { last, started, requests: Semaphore::new(REQUESTS_MAX), lease }
+    }
 }
 
 type CatchUpResult = Result<Arc<Catalog>, Arc<anyhow::Error>>;
@@ -60,34 +64,37 @@ struct Lease {
 impl Owner {
     /// The result of a request that started after `time`.
     pub(crate) fn result_after(&self, time: Instant) -> Option<Result<Arc<Catalog>>> {
-        let (_, result) = self.last.lock().clone().filter(|(started, _)| *started > time)?;
+        let (_, result) = self.last.borrow().clone().filter(|(started, _)| *started > time)?;
         Some(result.map_err(|error| anyhow!("{error:#}")))
     }
 
-    /// Runs `request`, unless another caller has started one after `time`.
+    /// Runs `request`, unless another caller has started one after `time`. It must not be canceled, because other
+    /// callers can wait for its result.
     pub(crate) async fn catch_up(
         &self,
         time: Instant,
         request: impl Future<Output = Result<Arc<Catalog>>>,
     ) -> Result<Arc<Catalog>> {
-        let _turn = self.turn.lock().await;
-        if let Some(shared) = self.result_after(time) {
-            return shared;
+        let mut last = self.last.subscribe();
+        let is_needed = || *self.started.lock() <= Some(time);
+        if is_needed()
+            && let Ok(_permit) = self.requests.acquire().await
+            && is_needed()
+        {
+            let started = *self.started.lock().insert(Instant::now());
+            let result = request.await.map_err(Arc::new);
+            self.last.send_modify(|last| {
+                last.take_if(|(other, _)| *other < started);
+                last.get_or_insert((started, result.clone()));
+            });
+            return result.map_err(|error| anyhow!("{error:#}"));
         }
-        let (started, result) = (Instant::now(), request.await.map_err(Arc::new));
-        *self.last.lock() = Some((started, result.clone()));
-        result.map_err(|error| anyhow!("{error:#}"))
-    }
-
-    /// Returns what a new transaction's request must wait for, or `None` if a scheduled request will serve it.
-    pub(crate) fn schedule(self: &Arc<Self>) -> Option<impl Future<Output = ()> + use<>> {
-        let (owner, is_alone) = (self.clone(), Arc::strong_count(&self.transactions) == 1);
-        (is_alone || !self.is_scheduled.swap(true, Ordering::SeqCst)).then_some(async move {
-            if !is_alone {
-                tokio::time::sleep(ROUND_DELAY).await;
-                owner.is_scheduled.store(false, Ordering::SeqCst);
+        loop {
+            if let Some(shared) = self.result_after(time) {
+                return shared;
             }
-        })
+            last.changed().await?;
+        }
     }
 
     /// Returns the leased shards, and whether the caller must request a lease. Occasional use is not worth one.

@@ -220,17 +220,8 @@ impl ShardService for Handle {
         shards
     }
 
-    fn start_catch_up(&self, database: DatabaseId, node: NodeId) -> Arc<()> {
-        let owner = self.routing(database).owner(node);
-        let (delay, transaction) = (owner.schedule(), owner.transactions.clone());
-        if let Some(delay) = delay {
-            let request = self.clone().request(database, node);
-            self.0.runtime.spawn(async move {
-                delay.await;
-                drop(owner.catch_up(Instant::now(), request).await);
-            });
-        }
-        transaction
+    fn start_catch_up(&self, database: DatabaseId, node: NodeId) {
+        drop(self.catch_up_to(database, node, Instant::now()));
     }
 
     fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str> {
@@ -305,7 +296,7 @@ impl Drop for OpenTicket {
 
 async fn respond(agent: &Agent, (version, digest): (u64, u64)) -> Result<Option<CatalogText>> {
     let caught_up = async {
-        catch_up::with_owners(agent).await?;
+        agent.gathering.join(catch_up::with_owners_at(agent, Instant::now())).await?;
         let version = version.max(agent.state().shards.version);
         agent.gate_version.subscribe().wait_for(|gate| *gate >= version).await?;
         catalog::load(agent).await

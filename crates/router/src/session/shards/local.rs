@@ -25,7 +25,6 @@ pub(super) struct DeferredWait {
     pub(super) since: Instant,
     /// The shards that were current then.
     shards: ShardSet,
-    _round: Arc<()>,
 }
 
 /// Whether a transaction is on an owner to which it is not bound. It leaves before it becomes unable to move.
@@ -107,11 +106,8 @@ impl Forwarder<'_, '_> {
             return false;
         }
         if in_block && transaction.deferred.is_none() {
-            transaction.deferred = Some(DeferredWait {
-                since,
-                shards,
-                _round: service.start_catch_up(database, node),
-            });
+            service.start_catch_up(database, node);
+            transaction.deferred = Some(DeferredWait { since, shards });
         }
         transaction.owes_wait |= access.writes;
         true
