@@ -33,3 +33,16 @@ async fn polling_stops_when_idle_and_resumes_at_any_write() {
         cluster.all_show(&format!("select {effect}"), &["t"]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_main_database_keeps_its_pool_without_clients() {
+    let cluster = cluster(1).await;
+    let pid = "select pg_backend_pid()";
+    let main = cluster.write_endpoint().value(pid).await;
+    let other = cluster.write_endpoint().in_database("postgres").value(pid).await;
+    let open = format!("select pid from pg_stat_activity where pid in ({main}, {other})");
+    eventually("only the later connection is closed", NOTICED, async || {
+        cluster.node(1).agent_server().shows(&open, &[main.as_str()]).await
+    })
+    .await;
+}

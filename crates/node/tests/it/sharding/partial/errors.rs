@@ -260,6 +260,16 @@ async fn repeated_values(sharded: &Sharded, session: &Session) {
         let twice = format!("{drawn}; {}", insert("currval('ticket_id_seq')"));
         assert_refused(&direct, &twice, "must come from sequence").await;
     }
+    // A crash empties the unlogged record of the inserted values.
+    let used = retry(&direct, &drawn).await.concat();
+    let erase = format!(
+        "select setval('public.ticket_id_seq', {used}, false), synapsedb.run_locally(command)
+        from unnest(array['delete from synapsedb.drawn_value',
+            format('alter sequence %s restart', synapsedb.mark_of('public.ticket_id_seq'::regclass))]) command"
+    );
+    sharded.cluster.node(sharded.nodes[0]).agent_server().sql(&erase).await;
+    retry(&direct, "discard sequences").await;
+    assert_ne!(retry(&direct, &drawn).await.concat(), used);
 }
 
 async fn serial_keys(sharded: &Sharded, session: &Session) {
