@@ -80,17 +80,31 @@ impl Cache {
     }
 }
 
+/// Whether a text may have parameters or dollar quoting.
+fn has_unquoted_dollar(statement: &[u8]) -> bool {
+    let mut bytes = statement.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'$' => return true,
+            b'\'' | b'"' => _ = bytes.find(|other| *other == byte),
+            _ => {}
+        }
+    }
+    false
+}
+
 /// Replaces integers and strings with parameters. `None` if the text has anything that needs a real lexer.
 fn template(statement: &[u8]) -> Option<(Vec<u8>, Vec<Parameter<'_>>)> {
     let (mut text, mut constants) = (Vec::new(), Vec::new());
     let mut rest = Some(statement)
-        .filter(|it| it.len() <= TEMPLATE_BYTES_MAX && !it.contains(&b'\\') && it.is_ascii())?;
+        .filter(|it| it.len() <= TEMPLATE_BYTES_MAX && !has_unquoted_dollar(it))
+        .filter(|it| !it.contains(&b'\\') && it.is_ascii())?;
     // The argument of setval() names its sequence.
     (!contains(statement, b"setval")).then_some(())?;
     let is_word = |byte: &u8| byte.is_ascii_alphanumeric() || b"_.".contains(byte);
     while let [first, tail @ ..] = rest {
         let length = match (first, tail.first()) {
-            (b'$', _) | (b'-', Some(b'-')) | (b'/', Some(b'*')) => return None,
+            (b'-', Some(b'-')) | (b'/', Some(b'*')) => return None,
             (b'\'' | b'"', _) => tail.iter().position(|byte| byte == first)? + 2,
             _ => rest.iter().take_while(|byte| is_word(byte)).count().max(1),
         };

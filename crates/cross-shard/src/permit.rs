@@ -1,6 +1,7 @@
 //! Tells the server which reads of partially stored tables a request's router has planned (`shard_guard.sql`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
 
 use serde_json::json;
 use synapsedb_core::shard::schema::Schema;
@@ -55,27 +56,39 @@ impl<'a> Permit<'a> {
         rows_max: u32,
         is_enforced: bool,
     ) -> Result<String, Refusal> {
-        let (known, others) = self.digests(schema);
-        let mut permit = json!({ "digests": [known, array(others)] });
+        let (mut depth, mut tables) = (None, None);
         let mut all = self.statements.iter().map(|it| &it.references);
         if self.covers_routines() {
             if let Some(name) = all.find_map(|it| it.indirect.as_ref()) {
                 return Err(Refusal::indirect(name));
             }
-            permit["depth"] = "any".into();
+            depth = Some("any");
         } else if self.statements.iter().any(|it| !it.is_query || !it.tables().is_empty()) {
-            if let Some(tables) = &self.tables {
-                permit["tables"] = json!(tables);
-            } else if all.any(|it| it.is_opaque) {
+            if self.tables.is_none() && all.any(|it| it.is_opaque) {
                 return Err(Refusal::not_alone());
             }
-            permit["depth"] = "top".into();
+            (depth, tables) = (Some("top"), self.tables.as_ref());
         }
-        if !self.statements.iter().any(|it| it.is_export) {
-            permit["rows_max"] = rows_max.into();
-            permit["rejects_excess"] = is_enforced.into();
-        }
-        Ok(permit.to_string())
+        let (known, others) = self.digests(schema);
+        let serialize = || -> io::Result<String> {
+            let mut json = Vec::with_capacity(256);
+            json.push(b'{');
+            if let Some(depth) = depth {
+                write!(json, r#""depth":"{depth}","#)?;
+            }
+            json.extend_from_slice(br#""digests":"#);
+            serde_json::to_writer(&mut json, &(known, array(others)))?;
+            if !self.statements.iter().any(|it| it.is_export) {
+                write!(json, r#","rejects_excess":{is_enforced},"rows_max":{rows_max}"#)?;
+            }
+            if let Some(tables) = tables {
+                json.extend_from_slice(br#","tables":"#);
+                serde_json::to_writer(&mut json, tables)?;
+            }
+            json.push(b'}');
+            String::from_utf8(json).map_err(io::Error::other)
+        };
+        serialize().map_err(|_| Refusal::unreadable())
     }
 
     /// The statement that takes the place of the permit on a server of release 0.3.0.
@@ -107,4 +120,25 @@ impl<'a> Permit<'a> {
 fn array<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let element = |name: &str| format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\""));
     format!("{{{}}}", Vec::from_iter(names.into_iter().map(element)).join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encoding::Encoding;
+
+    #[test]
+    fn json_has_all_fields_and_escapes_names() -> Result<(), Refusal> {
+        let schema = Schema { digests: [("a\"".to_owned(), -1)].into(), ..Schema::default() };
+        let mut analysis = Analysis::of(&schema, b"select 1", Encoding::Utf8)?;
+        (analysis.is_query, analysis.is_current) = (false, false);
+        analysis.references.names = ["a\"", "b"].map(String::from).into();
+        let permit = Permit { statements: vec![&analysis], tables: Some(["a\""].into()) };
+        let expected = json!({
+            "depth": "top", "digests": [{ "a\"": -1 }, "{\"b\"}"],
+            "rejects_excess": true, "rows_max": 5, "tables": ["a\""],
+        });
+        assert_eq!(permit.json(&schema, 5, true)?, expected.to_string());
+        Ok(())
+    }
 }
