@@ -13,6 +13,7 @@ use synapsedb_pg::sql::traits_cache::TraitsCache;
 
 use super::commit::outcome::Markers;
 use super::pid;
+use super::shards::cache::StatementCache;
 use super::split::catalog::Catalogs;
 use super::statements::shared::{Statement, Statements};
 use crate::config::Config;
@@ -48,6 +49,8 @@ pub(crate) struct Worker {
     pub(super) spliced: RefCell<Vec<u8>>,
     /// The digests of statements whose transactions later needed the primary.
     pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
+    /// What statements do with distributed tables.
+    pub(super) shard_statements: StatementCache,
     /// What statements do with partially stored tables.
     pub(super) analyses: RefCell<synapsedb_cross_shard::Cache>,
     pub(super) permit_statement: OnceCell<Rc<Statement>>,
@@ -73,6 +76,7 @@ impl Worker {
             scratch: RefCell::new(vec![0; READ_BYTES].into()),
             spliced: RefCell::default(),
             on_primary: RefCell::default(),
+            shard_statements: StatementCache::default(),
             analyses: RefCell::default(),
             permit_statement: OnceCell::new(),
             catalogs: Catalogs::default(),

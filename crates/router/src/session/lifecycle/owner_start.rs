@@ -38,7 +38,7 @@ impl Session {
     async fn check_out_for_first_key(&mut self) -> Result<Checkout, Failure> {
         let request = Request::of(&self.statements, &self.client.inbox);
         let shard = request
-            .and_then(|request| self.shards.first_shard(&self.context, &self.routing, &request));
+            .and_then(|request| self.shards.first_shard(&self.context, &self.routing, request));
         self.shards.note_start(shard.is_some());
         self.routing.reading.shard = self.context.database_id().zip(shard);
         let checkout = self.check_out_routed().await;

@@ -1,51 +1,17 @@
 //! Determines from its statements where a request should run, and which rows it locks. Performs no I/O.
 
 use std::collections::BTreeSet;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
 use synapsedb_core::shard::key::KeyType;
-use synapsedb_pg::sql::effects::{Effect, Item};
-use synapsedb_pg::sql::targets::{self, Target, Value};
-use synapsedb_pg::sql::traits::{Flags, Traits, contains};
-use synapsedb_pg::sql::{commits, effects};
+use synapsedb_pg::sql::effects::{self, Effect, Item};
+use synapsedb_pg::sql::targets::{Target, Value};
 
 use super::bind::{Datum, Parameters};
-use super::row_versions;
-
-/// The statements that can run on any owner, apart from those that only set up a transaction.
-const PORTABLE: [&str; 18] = [
-    "select",
-    "insert",
-    "update",
-    "delete",
-    "merge",
-    "with",
-    "values",
-    "table",
-    "copy",
-    "explain",
-    "declare",
-    "fetch",
-    "move",
-    "close",
-    "call",
-    "notify",
-    "deallocate",
-    "truncate",
-];
-
-/// The functions that return the start of the transaction, which a move would change.
-const START_TIME: [&str; 7] = [
-    "now",
-    "transaction_timestamp",
-    "current_timestamp",
-    "current_date",
-    "current_time",
-    "localtimestamp",
-    "localtime",
-];
+use super::cache::StatementCache;
+use super::statement::{Command, Kind, Statement};
 
 /// What some statements require.
 #[derive(Default)]
@@ -80,42 +46,46 @@ impl Demand {
     }
 
     /// Adds a query string.
-    pub(crate) fn add(&mut self, catalog: &Catalog, text: &[u8], parameters: &Parameters<'_>) {
-        for statement in commits::texts(text) {
-            let names = effects::names(statement);
-            let verb = names.first().map_or("", String::as_str);
-            if effects::is_transaction_setup(statement) {
-                self.needs_primary |= contains(statement, b"serializable");
-                self.key = targets::shard_key(statement).or(self.key.take());
-            } else if !matches!(verb, "commit" | "end" | "rollback" | "abort") {
-                let traits = Traits::of(statement).flags;
-                self.needs_primary |= !PORTABLE.contains(&verb)
-                    || row_versions::need_primary(catalog, &names)
-                    || verb != "call" && traits.has(Flags::MAY_HOLD.with(Flags::CREATES));
-                self.uses_start_time |=
-                    names.iter().any(|name| START_TIME.contains(&name.as_str()));
-                let shard = self.add_statement(catalog, statement, traits, parameters);
+    pub(crate) fn add(
+        &mut self,
+        cache: &StatementCache,
+        catalog: &Arc<Catalog>,
+        text: &[u8],
+        parameters: &Parameters<'_>,
+    ) {
+        for statement in cache.statements(catalog, text) {
+            self.add_statement(catalog, &statement, parameters);
+        }
+    }
+
+    pub(super) fn add_statement(
+        &mut self,
+        catalog: &Catalog,
+        statement: &Statement,
+        parameters: &Parameters<'_>,
+    ) {
+        match statement.kind(catalog) {
+            Kind::Setup { is_serializable, key } => {
+                self.needs_primary |= *is_serializable;
+                self.key = key.clone().or(self.key.take());
+            }
+            Kind::End => {}
+            Kind::Command(command) => {
+                self.needs_primary |= command.needs_primary;
+                self.uses_start_time |= command.uses_start_time;
+                self.add_effects(catalog, command, parameters);
                 if !self.writes && self.shard.is_none() {
-                    let mut digest = DefaultHasher::new();
-                    names.hash(&mut digest);
-                    self.digest.get_or_insert(digest.finish());
-                    self.shard = shard.map(|shard| (shard, digest.finish()));
+                    let shard = self.key_shard(catalog, statement, &command.locked, parameters);
+                    self.digest.get_or_insert(command.digest);
+                    self.shard = shard.map(|shard| (shard, command.digest));
                 }
-                (self.reads, self.writes) = (true, self.writes || traits.has(Flags::WRITES));
+                (self.reads, self.writes) = (true, self.writes || command.writes);
             }
         }
     }
 
-    /// Returns the shard of the statement's key.
-    fn add_statement(
-        &mut self,
-        catalog: &Catalog,
-        statement: &[u8],
-        traits: Flags,
-        parameters: &Parameters<'_>,
-    ) -> Option<Shard> {
-        let (effects, locked) =
-            (catalog.objects.effects_of(statement, traits), targets::locked(statement));
+    fn add_effects(&mut self, catalog: &Catalog, command: &Command, parameters: &Parameters<'_>) {
+        let Command { effects, locked, .. } = command;
         let is_node_local = effects.has(&[Effect::NodeLocal, Effect::Unknown]);
         self.needs_primary |= is_node_local;
         self.may_take_advisory_lock |= is_node_local;
@@ -134,17 +104,23 @@ impl Demand {
                 Item::TableLock(_) | Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {}
             }
         }
-        for target in &locked {
+        for target in locked {
             for table in catalog.objects.tables_of(&target.table) {
                 let columns = if table == target.table { &target.columns[..] } else { &[] };
                 self.row_locks.insert(claim(Some(table), columns, parameters));
             }
         }
-        if self.writes {
-            return None;
-        }
-        let written = targets::written(statement);
-        let mut targets = written.iter().chain(&locked);
+    }
+
+    /// The shard of the statement's key.
+    fn key_shard(
+        &self,
+        catalog: &Catalog,
+        statement: &Statement,
+        locked: &[Target],
+        parameters: &Parameters<'_>,
+    ) -> Option<Shard> {
+        let mut targets = statement.written().into_iter().chain(locked);
         let Some(key) = self.key.as_ref().filter(|key| !key.is_empty()) else {
             return targets.find_map(|target| shard_of(catalog, target, parameters));
         };
@@ -156,7 +132,7 @@ impl Demand {
         let local = catalog
             .partial
             .iter()
-            .flat_map(|schema| schema.key_types_of(&effects::names(statement)));
+            .flat_map(|schema| schema.key_types_of(&effects::names(&statement.text)));
         known.into_iter().chain(local).chain(used).find_map(|one| one.shard_of_text(key))
     }
 }

@@ -11,7 +11,7 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::ShardState;
 use super::demand::Demand;
-use super::request::{LocalAccess, Request};
+use super::request::{Executions, LocalAccess, Request};
 use crate::config::Endpoint;
 use crate::session::context::SessionContext;
 use crate::session::moves::history::EFFECTS;
@@ -42,9 +42,10 @@ impl ShardState {
         &self,
         context: &SessionContext,
         routing: &Routing,
-        request: &Request<'_>,
+        request: Request<'_>,
     ) -> Option<Shard> {
         let catalog = self.catalog.as_ref()?;
+        let request = request.executions(&context.worker.shard_statements, catalog)?;
         if let Some(access) =
             request.local_access(catalog).filter(|it| it.shards.len() == 1 || !it.writes)
         {
@@ -53,7 +54,9 @@ impl ShardState {
             return access.shards.iter().next().filter(|_| is_routed);
         }
         let mut demand = Demand::default();
-        request.0.iter().for_each(|(text, parameters)| demand.add(catalog, text, parameters));
+        for (statement, parameters) in &request.0 {
+            demand.add_statement(catalog, statement, parameters);
+        }
         demand.shard.filter(|_| !demand.needs_primary).map(|(shard, _)| shard)
     }
 
@@ -156,7 +159,7 @@ impl Forwarder<'_, '_> {
     /// Whether the request is complete, and the traits of its statements satisfy a condition.
     pub(super) fn all_statements(&self, condition: impl Fn(Flags) -> bool) -> bool {
         self.request().is_some_and(|it| {
-            it.0.iter().all(|(text, _)| condition(self.context.worker.traits(text)))
+            it.0.iter().all(|(statement, _)| condition(self.context.worker.traits(&statement.text)))
         })
     }
 
@@ -164,7 +167,8 @@ impl Forwarder<'_, '_> {
         self.server.status != b'I' || access.begins
     }
 
-    fn request(&self) -> Option<Request<'_>> {
-        Request::of(self.statements, &self.data[self.at..])
+    fn request(&self) -> Option<Executions<'_>> {
+        Request::of(self.statements, &self.data[self.at..])?
+            .executions(&self.context.worker.shard_statements, self.shards.catalog.as_ref()?)
     }
 }

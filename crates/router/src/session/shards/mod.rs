@@ -4,6 +4,7 @@
 //! intercepted as for a global commit scope.
 
 mod bind;
+pub(super) mod cache;
 mod demand;
 mod local;
 mod permit;
@@ -14,6 +15,7 @@ pub(super) mod remote;
 mod remote_shards;
 pub(super) mod request;
 mod row_versions;
+mod statement;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -205,6 +207,9 @@ impl ShardState {
 
     /// Has the notifications of the channels that a query string listens to relayed from the other nodes.
     pub(super) fn note_channels(&mut self, context: &SessionContext, text: &[u8]) {
+        if !contains(text, b"listen") {
+            return;
+        }
         let (Some(service), Some(database)) = (&context.cluster().shards, context.database_id())
         else {
             return;

@@ -144,7 +144,8 @@ impl Forwarder<'_, '_> {
     }
 
     /// The demand of the request that starts here, as far as it has arrived.
-    fn scan_request(&mut self, catalog: &Catalog) -> Demand {
+    fn scan_request(&mut self, catalog: &Arc<Catalog>) -> Demand {
+        let cache = &self.context.worker.shard_statements;
         let (mut demand, mut at, mut parsed) = (Demand::default(), self.at, Vec::new());
         demand.key = self.shard_key().map(<[u8]>::to_vec);
         while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
@@ -152,7 +153,7 @@ impl Forwarder<'_, '_> {
             match tag {
                 b'Q' => {
                     self.shards.note_channels(self.context, statements::text(body));
-                    demand.add(catalog, statements::text(body), &Parameters::default());
+                    demand.add(cache, catalog, statements::text(body), &Parameters::default());
                     return demand;
                 }
                 b'P' => {
@@ -163,7 +164,8 @@ impl Forwarder<'_, '_> {
                     let here = parsed.iter().rfind(|(name, _)| Some(*name) == second_text(body));
                     let parse = here
                         .map_or_else(|| self.statements.bound_statement(body), |(_, parse)| parse);
-                    demand.add(catalog, statements::text(parse), &Parameters::of(parse, body));
+                    let parameters = Parameters::of(parse, body);
+                    demand.add(cache, catalog, statements::text(parse), &parameters);
                     demand.reads |= parse.is_empty();
                 }
                 // Parsing takes the snapshot of a transaction block.
@@ -196,7 +198,8 @@ impl Forwarder<'_, '_> {
     }
 
     /// Records what a message executes. Returns the statement that refuses it, if any.
-    fn note_execution(&mut self, catalog: &Catalog, tag: u8, length: usize) -> Option<String> {
+    fn note_execution(&mut self, catalog: &Arc<Catalog>, tag: u8, length: usize) -> Option<String> {
+        let cache = &self.context.worker.shard_statements;
         let (body, mut demand) = (self.received(self.at, length), Demand::without_routing());
         let (text, parameters) = match tag {
             b'Q' => (statements::text(body), Parameters::default()),
@@ -211,24 +214,23 @@ impl Forwarder<'_, '_> {
             }
             _ => return None,
         };
-        let (text, traits) = (text.to_vec(), self.context.worker.traits(text));
-        demand.add(catalog, &text, &parameters);
+        let traits = self.context.worker.traits(text);
+        demand.add(cache, catalog, text, &parameters);
         if traits.has(Flags::UTILITY)
             && traits.has(Flags::MAY_HOLD)
             && demand.needs_primary
-            && contains(&text, b"prepare")
+            && contains(text, b"prepare")
         {
             self.shards.prepared_locks.extend(demand.row_locks.iter().cloned());
         }
-        for name in if demand.needs_primary { prepared_names::executed(&text) } else { Vec::new() }
-        {
+        for name in if demand.needs_primary { prepared_names::executed(text) } else { Vec::new() } {
             match self.statements.prepared_text(name.as_bytes()) {
-                Some((text, _)) => demand.add(catalog, text, &Parameters::default()),
+                Some((text, _)) => demand.add(cache, catalog, text, &Parameters::default()),
                 None => demand.row_locks.extend(self.shards.prepared_locks.iter().cloned()),
             }
         }
         if self.context.route().to == Endpoint::Write {
-            self.moves.history.note(&text, traits);
+            self.moves.history.note(text, traits);
         }
         let (takes_lock, may_write) = (!demand.row_locks.is_empty(), self.may_write(traits));
         self.shards.message.wraps_routine = takes_lock || !demand.commits;
@@ -240,7 +242,7 @@ impl Forwarder<'_, '_> {
         if takes_lock || demand.may_take_advisory_lock || traits.has(Flags::END) {
             transaction.expire_catch_up();
         }
-        transaction.note_settings(&text, traits);
+        transaction.note_settings(text, traits);
         transaction.is_bound |= demand.needs_primary
             || demand.uses_start_time
             || takes_lock

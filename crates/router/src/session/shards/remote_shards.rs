@@ -137,13 +137,12 @@ impl Forwarder<'_, '_> {
             let (tag, length) = header(self.data.get(at..)?).ok()??;
             let body = self.received(at, length);
             match tag {
-                b'Q' => break (body.to_vec(), &[][..]),
+                b'Q' => break (body, &[][..]),
                 b'P' => parsed = split_text(body),
                 b'B' => {
                     let here = parsed.filter(|(name, _)| Some(*name) == second_text(body));
                     break (
-                        here.map_or(self.statements.bound_statement(body), |(_, parse)| parse)
-                            .to_vec(),
+                        here.map_or(self.statements.bound_statement(body), |(_, parse)| parse),
                         body,
                     );
                 }
@@ -152,9 +151,9 @@ impl Forwarder<'_, '_> {
             }
             at += HEADER_BYTES + length;
         };
-        let statement = commits::full_texts(statements::text(&parse))
+        let statement = commits::full_texts(statements::text(parse))
             .find(|statement| takes_snapshot(statement))?;
-        let (_, needs) = self.outline(schema, statement, &Parameters::of(&parse, bind)).ok()?;
+        let (_, needs) = self.outline(schema, statement, &Parameters::of(parse, bind)).ok()?;
         let shards = needs.read.with(
             needs.local.and_then(|_| self.named_shard(schema, statement)).unwrap_or_default(),
         );
@@ -219,18 +218,17 @@ impl Forwarder<'_, '_> {
         length: usize,
     ) -> Result<(), Stop> {
         let body = self.received(self.at, length);
-        let parse = match tag {
-            b'Q' => body,
-            b'P' => split_text(body).unwrap_or_default().1,
-            _ => self.statements.bound_statement(body),
-        }
-        .to_vec();
+        let parse: Cow<'_, [u8]> = match tag {
+            b'Q' => body.into(),
+            b'P' => split_text(body).unwrap_or_default().1.into(),
+            _ => self.statements.bound_statement(body).to_vec().into(),
+        };
         let text = statements::text(&parse);
         if self.context.is_replication() {
             return Ok(commits::full_texts(text)
                 .try_for_each(|statement| check_replication(schema, statement))?);
         }
-        if commits::texts(text).any(takes_snapshot) {
+        if usual_verb(text).is_some() || commits::texts(text).any(takes_snapshot) {
             self.before_snapshot(schema, text)?;
             if tag != b'P' {
                 let parameters =
@@ -259,18 +257,13 @@ impl Forwarder<'_, '_> {
         } else if self.settings.reads_differently(self.context.worker.traits(text)) {
             return Err(Refusal::unreadable().into());
         }
-        let mut statements = Vec::new();
+        let (stored, mut statements) = (self.stored(schema), Vec::new());
         for (number, _) in all.iter().enumerate().filter(|(_, statement)| needs_permit(statement)) {
-            statements.push(self.analyze(
-                schema,
-                text,
-                &all[..=number],
-                parameters,
-                is_complete,
-            )?);
+            let texts = &all[..=number];
+            statements.push(self.analyze(schema, stored, text, texts, parameters, is_complete)?);
         }
         let Some(first) = statements.first() else { return Ok(()) };
-        let (stored, mut permit) = (self.stored(schema), Permit::default());
+        let mut permit = Permit::default();
         let writes = statements.iter().any(|statement| !statement.needs.written.is_empty());
         let has_borrowed = writes || self.shards.transaction.remote.has_borrowed;
         let execution = Execution {
@@ -329,12 +322,13 @@ impl Forwarder<'_, '_> {
     fn analyze(
         &mut self,
         schema: &Arc<Schema>,
+        stored: ShardSet,
         text: &[u8],
         texts: &[&[u8]],
         parameters: &Parameters<'_>,
         is_complete: bool,
     ) -> Result<Statement, Stop> {
-        let (number, stored) = (texts.len() - 1, self.stored(schema));
+        let number = texts.len() - 1;
         let (mut outline, mut needs) = self.outline(schema, texts[number], parameters)?;
         if outline.is_query && !self.can_precede(text) {
             return Err(Refusal::not_alone().into());

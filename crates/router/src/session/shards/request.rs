@@ -1,12 +1,18 @@
 //! Recognizes shard-local requests, whose results depend only on the shards of their keys. Performs no I/O.
 
+use std::rc::Rc;
+use std::sync::Arc;
+
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_core::shard::{Shard, ShardSet};
 use synapsedb_pg::sql::commits;
-use synapsedb_pg::sql::targets::{self, Confined, Value};
+use synapsedb_pg::sql::targets::{Confined, Value};
+use synapsedb_pg::sql::traits::contains;
 
 use super::bind::{Datum, Parameters};
+use super::cache::StatementCache;
+use super::statement::Statement;
 use crate::session::statements::{self, SessionStatements};
 use crate::wire::messages::{second_text, split_text};
 use crate::wire::request::{Extent, extent, messages_of};
@@ -15,7 +21,11 @@ use crate::wire::request::{Extent, extent, messages_of};
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// A complete request that executes every statement that it mentions, and leaves no named portal.
-pub(crate) struct Request<'a>(pub(super) Vec<(&'a [u8], Parameters<'a>)>);
+/// It consists of query strings, with parameters in the case of a Bind.
+pub(crate) struct Request<'a>(Vec<(&'a [u8], Option<Parameters<'a>>)>);
+
+/// The statements that a [`Request`] executes.
+pub(super) struct Executions<'a>(pub(super) Vec<(Rc<Statement>, Parameters<'a>)>);
 
 /// What a shard-local request does.
 #[derive(Clone, Copy, Default)]
@@ -34,10 +44,7 @@ impl<'a> Request<'a> {
         let mut unbound = None;
         for (number, (tag, body)) in messages_of(&input[..length]).enumerate() {
             match (tag, body) {
-                (b'Q', _) if number == 0 => executed.extend(
-                    commits::texts(statements::text(body))
-                        .map(|text| (text, Parameters::default())),
-                ),
+                (b'Q', _) if number == 0 => executed.push((statements::text(body), None)),
                 (b'P', _) if unbound.is_none() => {
                     let (name, parse) = split_text(body)?;
                     parsed.push((name, parse));
@@ -49,10 +56,7 @@ impl<'a> Request<'a> {
                     let here = parsed.iter().rfind(|(other, _)| *other == name);
                     let parse =
                         here.map_or_else(|| known.bound_statement(body), |(_, parse)| parse);
-                    bound = Some((
-                        commits::texts(statements::text(parse)).next()?,
-                        Parameters::of(parse, body),
-                    ));
+                    bound = Some((statements::text(parse), Some(Parameters::of(parse, body))));
                 }
                 (b'E', [0, ..]) => executed.push(bound.take()?),
                 (b'D', [b'S', name @ .., 0]) if parsed.iter().any(|it| it.0 == name) => {}
@@ -66,21 +70,44 @@ impl<'a> Request<'a> {
 
     /// Whether it is a BEGIN without options.
     pub(crate) fn is_begin(&self) -> bool {
-        matches!(self.0[..], [(text, _)] if is_begin(text))
+        let [(text, parameters)] = &self.0[..] else { return false };
+        let mut texts = commits::texts(text);
+        contains(text, b"begin")
+            && texts.next().is_some_and(is_begin)
+            && (parameters.is_some() || texts.next().is_none())
     }
 
+    /// `None` if the request binds an empty or unknown statement.
+    pub(super) fn executions(
+        self,
+        cache: &StatementCache,
+        catalog: &Arc<Catalog>,
+    ) -> Option<Executions<'a>> {
+        let mut executions = Vec::new();
+        for (text, parameters) in self.0 {
+            let mut statements = cache.statements(catalog, text);
+            match parameters {
+                Some(parameters) => executions.push((statements.next()?, parameters)),
+                None => executions.extend(statements.map(|it| (it, Parameters::default()))),
+            }
+        }
+        Some(Executions(executions))
+    }
+}
+
+impl Executions<'_> {
     /// `None` unless the request is shard-local.
     pub(super) fn local_access(&self, catalog: &Catalog) -> Option<LocalAccess> {
         let mut access =
-            LocalAccess { begins: is_begin(self.0.first()?.0), ..LocalAccess::default() };
-        for (text, parameters) in &self.0[usize::from(access.begins)..] {
-            let Confined { target, writes } = targets::confined(text)?;
+            LocalAccess { begins: is_begin(&self.0.first()?.0.text), ..LocalAccess::default() };
+        for (statement, parameters) in &self.0[usize::from(access.begins)..] {
+            let Confined { target, writes } = statement.confined()?;
             // Other names depend on the client's encoding.
             let key = catalog
                 .keys
                 .get(&target.table)
                 .filter(|key| target.table.is_ascii() && key.column.is_ascii())?;
-            if !(if writes { key.has_local_writes } else { key.has_local_reads }) {
+            if !(if *writes { key.has_local_writes } else { key.has_local_reads }) {
                 return None;
             }
             let values = match target.columns.iter().find(|(name, _)| *name == key.column) {
@@ -89,7 +116,7 @@ impl<'a> Request<'a> {
             };
             let shards = values.iter().map(|value| exact_shard(key.r#type, value, parameters));
             access.shards = access.shards.with(shards.collect::<Option<_>>()?);
-            access.writes |= writes;
+            access.writes |= *writes;
         }
         (!access.shards.is_empty()).then_some(access)
     }
