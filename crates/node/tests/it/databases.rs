@@ -170,6 +170,7 @@ async fn provisioning_scripts_work_as_on_one_server() {
     one_query_string_renames_two_databases(&cluster).await;
     long_names_are_truncated(&cluster).await;
     template_without_connections_is_copied_repeatedly(&cluster).await;
+    session_copies_its_own_database(&cluster).await;
 }
 
 /// Unlike [`all_show`], does not wait.
@@ -229,6 +230,20 @@ async fn template_without_connections_is_copied_repeatedly(cluster: &Cluster) {
     psql(&write, "drop database sealed");
     assert_rows(cluster, "postgres", NAMES, &["copy1", "copy2"]).await;
     for name in ["copy1", "copy2"] {
+        assert_replicates(cluster, name, 100).await;
+    }
+}
+
+async fn session_copies_its_own_database(cluster: &Cluster) {
+    let write = router(cluster, 1);
+    psql(&write, "create database original");
+    let inside = write.in_database("original");
+    psql(&inside, SHOP);
+    let copy = inside.sql("create database snapshot template original");
+    tokio::time::timeout(std::time::Duration::from_secs(120), copy)
+        .await
+        .expect("the commit waits for the agent, which cannot log in to the template");
+    for name in ["snapshot", "original"] {
         assert_replicates(cluster, name, 100).await;
     }
 }

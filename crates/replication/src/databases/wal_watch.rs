@@ -92,7 +92,12 @@ async fn scan(manager: &Manager, from: Lsn) -> Result<()> {
                 let mut ledger = server.ledger.lock();
                 scanner.commits.iter().flatten().for_each(|commit| ledger.committed(*commit));
             }
-            _ = status.tick() => stream.confirm(end).await?,
+            _ = status.tick() => {
+                stream.confirm(end).await?;
+                if is_pending {
+                    release_self_copies(manager, &client, end).await?;
+                }
+            }
             _ = check.tick(), if is_pending => {
                 check.reset();
                 let row = client.query_one_again(include_str!("sql/running.sql"), &[]).await?;
@@ -107,6 +112,16 @@ async fn scan(manager: &Manager, from: Lsn) -> Result<()> {
         }
         server.changed.notify_one();
     }
+}
+
+/// Releases the commit of a `CREATE DATABASE` whose session is connected to the template. The template's replication
+/// cannot release it, because the statement blocks logins until then. The transaction has no changes for the stream.
+async fn release_self_copies(manager: &Manager, client: &Client, end: Lsn) -> Result<()> {
+    for row in client.query_again(include_str!("sql/self_copies.sql"), &[]).await? {
+        let copying: u32 = row.get(0);
+        manager.node().scope.server.ledger.lock().release_ended(end, |xid| xid != copying);
+    }
+    Ok(())
 }
 
 /// A server that refuses the stream cannot replicate additional databases, which must not stop the main database.
