@@ -47,6 +47,17 @@ async fn a_copy_for_another_owner_is_complete_and_survives_cleaners() {
     {
         assert_eq!(cleaner.sqlstate(&format!("drop {object} cascade")).await, "2BP01", "{object}");
     }
+    for role in ["origin", "replica"] {
+        for statement in [
+            "revoke all on schema synapsedb from public",
+            "alter sequence synapsedb.quarantine_id_seq restart",
+            "alter table synapsedb.quarantine drop constraint quarantine_pkey",
+        ] {
+            let sql = format!("set session_replication_role = {role}; {statement}");
+            assert_eq!(cleaner.sqlstate(&sql).await, "42501", "{sql}");
+        }
+    }
+    cleaner.sql("revoke create on schema public, synapsedb from public").await;
     cleaner.sql("drop extension citext cascade").await;
     cleaner.sql("insert into public.item default values").await;
     all_show(&cluster, "select count(*) from public.item", "2").await;

@@ -42,6 +42,36 @@ begin
 end
 $refuse$;
 
+-- Refuses the commands of scripts that loop over all schemas, sequences, indexes, constraints or triggers.
+create or replace function synapsedb.refuse_internal_change() returns event_trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $refuse$
+declare
+    change text;
+    context text;
+begin
+    -- Installations and apply workers.
+    if current_setting('session_replication_role') = 'replica' and current_setting('synapsedb.endpoint', true) is distinct from 'on' then
+        return;
+    elsif tg_event = 'sql_drop' then
+        select format('drop internal %s %s', object_type, object_identity) into change from pg_event_trigger_dropped_objects()
+        where original and address_names[1] = 'synapsedb';
+    elsif tg_tag = 'ALTER SEQUENCE' then
+        select 'alter internal sequence ' || object_identity into change from pg_event_trigger_ddl_commands() where schema_name = 'synapsedb';
+    elsif not has_schema_privilege('public', 'synapsedb', 'usage') then
+        change := 'revoke USAGE on internal schema synapsedb from PUBLIC';
+    end if;
+    if change is null then
+        return;
+    end if;
+    get diagnostics context = pg_context;
+    if replace(context, '"', '') !~ 'synapsedb[.](?!refuse_internal_change)[a-z_]+[(]' and not synapsedb.is_agent_login() then
+        raise exception 'cannot %', change
+            using errcode = 'insufficient_privilege', detail = 'Replication depends on it. Nothing was changed.',
+                hint = 'Exclude the schema "synapsedb".';
+    end if;
+end
+$refuse$;
+
 -- Makes the system views that list tables, views and sequences omit the internal ones, or restores their definitions.
 create or replace function synapsedb.set_listing_filters(is_filtered boolean) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $filters$
@@ -73,7 +103,7 @@ begin
     end loop;
 end
 $filters$;
-revoke all on function synapsedb.refuse_removal(), synapsedb.refuse_trigger_change(),
+revoke all on function synapsedb.refuse_removal(), synapsedb.refuse_trigger_change(), synapsedb.refuse_internal_change(),
     synapsedb.set_listing_filters(boolean) from public;
 
 do $protect$
@@ -96,6 +126,16 @@ begin
         create event trigger synapsedb_protect_triggers on ddl_command_end when tag in ('ALTER TABLE')
             execute function synapsedb.refuse_trigger_change();
         alter event trigger synapsedb_protect_triggers enable always;
+    end if;
+    if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_protect_changed') then
+        create event trigger synapsedb_protect_changed on ddl_command_end when tag in ('ALTER SEQUENCE', 'REVOKE')
+            execute function synapsedb.refuse_internal_change();
+        alter event trigger synapsedb_protect_changed enable always;
+    end if;
+    if not exists (select from pg_catalog.pg_event_trigger where evtname = 'synapsedb_protect_dropped') then
+        create event trigger synapsedb_protect_dropped on sql_drop when tag in ('ALTER TABLE', 'DROP INDEX', 'DROP TRIGGER')
+            execute function synapsedb.refuse_internal_change();
+        alter event trigger synapsedb_protect_dropped enable always;
     end if;
     perform synapsedb.set_listing_filters(true);
 end

@@ -50,6 +50,8 @@ drop event trigger if exists synapsedb_acquire_ddl_lock;
 drop event trigger if exists synapsedb_drain_changed;
 drop event trigger if exists synapsedb_drain_dropped;
 drop event trigger if exists synapsedb_protect_triggers;
+drop event trigger if exists synapsedb_protect_changed;
+drop event trigger if exists synapsedb_protect_dropped;
 do $listings$
 begin
     if pg_catalog.to_regproc('synapsedb.set_listing_filters') is not null then
