@@ -45,7 +45,7 @@ const SWEEPS_OF_PERIOD: u32 = 60;
 /// So long a connection may be idle that no client can want: PostgreSQL waits five seconds for the sessions of a
 /// database that is to be dropped.
 const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
-/// The same for the main database, which cannot be dropped. Its clients may connect for each request.
+/// The same for the main database, which cannot be dropped, unless idle connections count against a connection limit.
 const MAIN_CLIENTLESS_MAX: Duration = Duration::from_secs(30);
 /// A client that has asked within this time is expected to ask again soon.
 const BUSY_WITHIN: Duration = Duration::from_millis(200);
@@ -427,7 +427,9 @@ impl Thread {
                 || !idle_max.is_zero() && cluster.is_suspended(&account.database);
             let idle_max = match is_unused {
                 false => idle_max,
-                true if !cluster.is_main(&account.database) => CLIENTLESS_MAX,
+                true if account.is_limited.get() || !cluster.is_main(&account.database) => {
+                    CLIENTLESS_MAX
+                }
                 true if idle_max.is_zero() => MAIN_CLIENTLESS_MAX,
                 true => idle_max.min(MAIN_CLIENTLESS_MAX),
             };

@@ -362,6 +362,7 @@ impl PendingClient {
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
         if let Some(role) = &role {
             account.begins_with(&role.defaults);
+            account.is_limited.set(role.connections_max >= 0 || role.database_connections_max >= 0);
         }
         let parameters = self.with_defaults(startup, database, role.as_ref());
         let known = role.is_some_and(|role| role.may_login && role.may_connect);
