@@ -63,6 +63,16 @@ returns boolean language sql
         and (value between symmetric (run).low and (run).high or ((run).previous_run @> value::numeric) is true) is not false
         and ((pg_catalog.pg_sequence_last_value(mark) - value::numeric) * step < 0) is true;
 
+-- Whether the sequence is before a recorded value. The values in between may have been inserted without triggers.
+create or replace function synapsedb.is_set_back(target oid, step bigint) returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $back$
+begin
+    -- The snapshot precedes the reading of the position.
+    return exists (select from synapsedb.drawn_value
+        where sequence = target and ordinal > synapsedb.ordinal_of((select synapsedb.used_value(target)), step));
+end
+$back$;
+
 -- Records a value that this session has drawn, and returns whether no node can have inserted it before.
 drop function if exists synapsedb.accept_drawn(oid, bigint), synapsedb.accept_drawn(oid, bigint, boolean);
 create or replace function synapsedb.accept_drawn(target regclass, sequence oid, value bigint, is_repeated boolean, out is_new boolean)
@@ -77,7 +87,7 @@ begin
     step := coalesce(run.increment, (pg_sequence_parameters(sequence)).increment);
     -- The mark is read after this insert, because prune_drawn() advances the mark before it deletes.
     insert into synapsedb.drawn_value values (sequence, target, synapsedb.ordinal_of(value, step)) on conflict do nothing;
-    is_repeated := is_repeated is true or not found;
+    is_repeated := is_repeated is true or not found or synapsedb.is_set_back(sequence, step);
     used := synapsedb.used_value(sequence);
     is_new := not is_repeated and synapsedb.is_tracked(run, mark, step, used, value);
     if is_new then
@@ -150,6 +160,11 @@ begin
             perform setval(synapsedb.mark_of(s.sequence), synapsedb.used_value(s.sequence));
         elsif (pg_sequence_parameters(synapsedb.mark_of(s.sequence))).increment <> s.direction and synapsedb.captures_ddl() then
             perform synapsedb.refuse_placement(target, format('sequence %s would repeat its values', s.sequence::regclass));
+        elsif not exists (select from pg_trigger where (tgrelid, tgname) = (target, 'synapsedb_restart_identity')) then
+            -- The table shares its sequence, and its existing values are not recorded.
+            perform pg_advisory_xact_lock(1398361620, s.sequence::integer);
+            perform setval(mark, used) from synapsedb.mark_of(s.sequence) mark, synapsedb.used_value(s.sequence) used
+            where (used::numeric - pg_sequence_last_value(mark)) * s.direction > 0;
         end if;
     end loop;
     -- The type is AFTER TRUNCATE.
@@ -251,7 +266,7 @@ exception when lock_not_available then
 end
 $prune$;
 
--- Drops the marks that are no longer needed, restores those that a crash has erased, reopens those that are closed,
+-- Drops the marks that are no longer needed, closes those that a crash has erased, reopens the closed ones,
 -- and advances the others.
 -- execute_sequence_plan() handles a sequence outside its run, because the other nodes must move too.
 create or replace function synapsedb.maintain_marks() returns void language plpgsql
@@ -270,12 +285,15 @@ begin
         then
             perform synapsedb.run_locally(format('drop sequence %s', m.mark));
             delete from synapsedb.drawn_value where sequence = m.guarded::oid;
-        elsif pg_sequence_last_value(m.mark) is null then
+            continue;
+        end if;
+        -- The sequence may have been set back before the crash.
+        if pg_sequence_last_value(m.mark) is null then
             perform pg_advisory_xact_lock(1398361620, m.guarded::oid::integer);
-            perform setval(m.mark, coalesce(pg_sequence_last_value(m.mark), synapsedb.used_value(m.guarded)));
-            -- The sequence may have been set back before the crash.
-            perform synapsedb.leave_run(m.run) where (m.run).low is not null;
-        elsif pg_sequence_last_value(m.mark) = synapsedb.closed_mark((m.run).increment) then
+            perform setval(m.mark,
+                case when (m.run).low is null then synapsedb.used_value(m.guarded) else synapsedb.closed_mark((m.run).increment) end);
+        end if;
+        if pg_sequence_last_value(m.mark) = synapsedb.closed_mark((m.run).increment) then
             perform synapsedb.leave_run(synapsedb.misplaced_run(m.guarded))
             where synapsedb.is_in_run(m.run, synapsedb.used_value(m.guarded));
         elsif (m.run).sequence is not null and (now() - (m.run).pruned_at between '0' and '1 min') is not true then
@@ -288,4 +306,4 @@ $maintain$;
 revoke all on function synapsedb.is_drawn(oid, bigint), synapsedb.accept_drawn(regclass, oid, bigint, boolean),
     synapsedb.guard_sequences(regclass), synapsedb.restart_marks(regclass), synapsedb.misplaced_run(oid),
     synapsedb.leave_run(synapsedb.sequence), synapsedb.prune_drawn(synapsedb.sequence, regclass),
-    synapsedb.maintain_marks() from public;
+    synapsedb.is_set_back(oid, bigint), synapsedb.maintain_marks() from public;

@@ -39,6 +39,28 @@ async fn errors_keys_and_locks_are_those_of_one_server() {
     overtaken_values(&sharded, &session).await;
     serial_keys(&sharded, &session).await;
     repeated_values(&sharded, &session).await;
+    shared_sequence(&sharded, &session).await;
+}
+
+/// A table has values of a guarded sequence before it becomes partially stored.
+async fn shared_sequence(sharded: &Sharded, session: &Session) {
+    let direct = sharded.cluster.node(sharded.nodes[0]).session().await;
+    retry(
+        session,
+        "create table note (id int primary key default nextval('ticket_id_seq'), k int)",
+    )
+    .await;
+    let insert = |condition: &str| {
+        format!(
+            "insert into note (k) select min(k) from generate_series(1, 99) k, synapsedb.shards
+            where shard = synapsedb.shard_of(k) and {} {condition} returning id",
+            sharded.nodes[0]
+        )
+    };
+    let used = retry(&direct, &insert("<> all (replicas)")).await.concat();
+    distribute(&sharded.cluster, &[("note", "k")], 2).await;
+    retry(&direct, &format!("select setval('ticket_id_seq', {used}, false)")).await;
+    assert_ne!(retry(&direct, &insert("= owner")).await.concat(), used);
 }
 
 async fn row_versions(sharded: &Sharded, session: &Session) {
