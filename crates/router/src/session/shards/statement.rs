@@ -4,14 +4,15 @@ use std::cell::OnceCell;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use synapsedb_cluster::shard_service::Catalog;
-use synapsedb_pg::sql::effects::{self, Effects};
+use synapsedb_pg::sql::effects::{self, Effect, Effects};
+use synapsedb_pg::sql::schema_lock;
 use synapsedb_pg::sql::targets::{self, Confined, Target};
 use synapsedb_pg::sql::traits::{Flags, Traits, contains};
 
 use super::row_versions;
 
-/// The statements that can run on any owner, apart from those that only set up a transaction.
-const PORTABLE: [&str; 18] = [
+/// The statements that can run on any owner, apart from CALL, DO and those that only set up a transaction.
+const PORTABLE: [&str; 17] = [
     "select",
     "insert",
     "update",
@@ -26,7 +27,6 @@ const PORTABLE: [&str; 18] = [
     "fetch",
     "move",
     "close",
-    "call",
     "notify",
     "deallocate",
     "truncate",
@@ -108,15 +108,28 @@ impl Kind {
         }
         let (traits, mut digest) = (Traits::of(text).flags, DefaultHasher::new());
         names.hash(&mut digest);
+        let effects = catalog.objects.effects_of(text, traits);
+        let is_portable = match verb {
+            "call" => true,
+            "do" => is_portable_block(text, &effects),
+            _ => PORTABLE.contains(&verb) && !traits.has(Flags::MAY_HOLD.with(Flags::CREATES)),
+        };
         Self::Command(Command {
             digest: digest.finish(),
             writes: traits.has(Flags::WRITES),
-            needs_primary: !PORTABLE.contains(&verb)
-                || row_versions::need_primary(catalog, &names)
-                || verb != "call" && traits.has(Flags::MAY_HOLD.with(Flags::CREATES)),
-            uses_start_time: names.iter().any(|name| START_TIME.contains(&name.as_str())),
-            effects: catalog.objects.effects_of(text, traits),
+            needs_primary: !is_portable || row_versions::need_primary(catalog, &names),
+            uses_start_time: verb == "do"
+                || names.iter().any(|name| START_TIME.contains(&name.as_str())),
+            effects,
             locked: targets::locked(text),
         })
     }
+}
+
+/// Whether a DO block has no DDL, session state or row versions. The caller examines its other effects.
+fn is_portable_block(text: &[u8], effects: &Effects) -> bool {
+    !effects.has(&[Effect::Holds, Effect::HoldsUnlisted, Effect::Commits])
+        && !contains(text, b"xmin")
+        && !contains(text, b"ctid")
+        && schema_lock::early_lock(text).is_none()
 }

@@ -29,6 +29,7 @@ async fn errors_keys_and_locks_are_those_of_one_server() {
     let sharded = Sharded::start(SETUP).await;
     let session = sharded.session().await;
     row_versions(&sharded, &session).await;
+    code_blocks(&sharded).await;
     advisory_locks(&sharded).await;
     retry(&session, &format!("create extension btree_gist; create table booking {BOOKING}")).await;
     distribute(&sharded.cluster, &[("booking", "k"), ("member", "k"), ("ticket", "k")], 2).await;
@@ -82,6 +83,23 @@ async fn row_versions(sharded: &Sharded, session: &Session) {
         let version = attempt(session, &["begin", &key, &read, "commit"]).await.unwrap().concat();
         let bump = format!("select bump({k}, '{version}')");
         assert_eq!(attempt(session, &["begin", &key, &bump, "commit"]).await.unwrap(), ["1"]);
+    }
+}
+
+/// A DO block follows a write on another owner, unless its code needs the primary.
+async fn code_blocks(sharded: &Sharded) {
+    let (session, k) = (sharded.session().await, sharded.keys[1]);
+    for (alias, code, sqlstate) in [
+        ("plain", "perform count(*) from item", None),
+        ("locking", "perform pg_advisory_xact_lock(1)", Some("40001")),
+        ("defining", "create table never (id int)", Some("40001")),
+        ("versioned", "perform xmin from item", Some("40001")),
+    ] {
+        let write = format!("update item as {alias} set n = n where k = {k}");
+        attempt(&session, &["begin", &write]).await.unwrap();
+        let error = run(&session, &format!("do $$ begin {code}; end $$")).await.err();
+        assert_eq!(error.as_ref().map(|error| error.0.as_str()), sqlstate, "{code}");
+        retry(&session, "rollback").await;
     }
 }
 
