@@ -88,6 +88,11 @@ pub(crate) async fn look(
             [Some(kind), None, Some(value)] if kind == "pin" => {
                 found.pin = PINS.into_iter().find(|pin| pin == value).or(found.pin);
             }
+            // A routine has run DEALLOCATE, which no command tag reports. Other clients would miss the statements.
+            [Some(kind), None, Some(value)] if kind == "prepared" => {
+                server.is_cut |=
+                    value.parse().is_ok_and(|count: usize| count < server.prepared.count());
+            }
             _ => {}
         }
     }

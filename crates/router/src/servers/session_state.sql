@@ -31,3 +31,5 @@ from pg_catalog.pg_listening_channels() as channel
 union all
 select 'pin', null, 'prepared statements by PREPARE'
 where exists (select from pg_catalog.pg_prepared_statements where from_sql)
+union all
+select 'prepared', null, pg_catalog.count(*)::pg_catalog.text from pg_catalog.pg_prepared_statements where not from_sql

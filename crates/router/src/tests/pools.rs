@@ -102,7 +102,7 @@ async fn a_pool_has_its_least_of_connections_ahead_and_keeps_them() {
     admin.batch_execute("create database warm").await.unwrap();
     drop(connect_as(&running, USER, "warm").await);
     running.eventually("they are opened", |status| idle(status, "warm") == 3).await;
-    // Longer than any idle connection lives without clients.
+    // Longer than an idle connection of this database lives without clients.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(idle(&running.handle.status(), "warm"), 3);
     // One that ends is replaced.
@@ -260,4 +260,17 @@ async fn by_statement_no_transaction_stays_open() {
     let (one, two) = tokio::join!(a.query_one("select 1", &[]), a.query_one("select 2", &[]));
     assert_eq!((one.unwrap().get::<_, i32>(0), two.unwrap().get::<_, i32>(0)), (1, 2));
     running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deallocation_in_a_routine_does_not_affect_other_clients() {
+    let server = Server::start();
+    let running =
+        start(Config { pool_size: 1, workers: 1, ..config() }, &[server.address()], Some(1));
+    let (client, other) =
+        (running.connect(Endpoint::Write).await, running.connect(Endpoint::Write).await);
+    let statement = client.prepare("select 1").await.unwrap();
+    client.query_one(&statement, &[]).await.unwrap();
+    other.batch_execute("do $$ begin deallocate all; end $$").await.unwrap();
+    assert_eq!(client.query_one(&statement, &[]).await.unwrap().get::<_, i32>(0), 1);
 }
