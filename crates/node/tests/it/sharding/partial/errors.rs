@@ -93,7 +93,7 @@ async fn code_blocks(sharded: &Sharded) {
         ("plain", "perform count(*) from item", None),
         ("locking", "perform pg_advisory_xact_lock(1)", Some("40001")),
         ("defining", "create table never (id int)", Some("40001")),
-        ("versioned", "perform xmin from item", Some("40001")),
+        ("comparing", "perform xmin from item", Some("40001")),
     ] {
         let write = format!("update item as {alias} set n = n where k = {k}");
         attempt(&session, &["begin", &write]).await.unwrap();
