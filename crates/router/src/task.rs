@@ -436,6 +436,9 @@ impl Thread {
             let least = connections_min(servers, &account);
             for pool in account.pools() {
                 pool.sweep(idle_max, least);
+                if is_unused {
+                    pool.require_role_check(CLIENTLESS_MAX);
+                }
                 pool.sweep_listener();
             }
             self.fill_pools(&account);

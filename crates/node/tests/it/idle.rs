@@ -1,5 +1,6 @@
 //! An idle cluster polls neither catalogs nor sequences, and still notices the writes that no stream shows.
 
+use synapsedb_dev::client::Server;
 use synapsedb_dev::{Cluster, eventually};
 
 use crate::{NOTICED, cluster};
@@ -45,4 +46,24 @@ async fn only_the_main_database_keeps_its_pool_without_clients() {
         cluster.node(1).agent_server().shows(&open, &[main.as_str()]).await
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_pools_do_not_outlive_their_role() {
+    let cluster = cluster(3).await;
+    let create = "create role tester login password 'secret'";
+    cluster.write_endpoint().sql(create).await;
+    cluster.all_show("select to_regrole('tester')", &["tester"]).await;
+    let tester =
+        Server { user: "tester".into(), password: "secret".into(), ..cluster.write_endpoint() };
+    // The agents share the port.
+    let use_all_routers = async || {
+        for _ in 0..12 {
+            assert_eq!(tester.value("select current_user").await, "tester");
+        }
+    };
+    use_all_routers().await;
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    cluster.write_endpoint().sql(&format!("drop role tester; {create}")).await;
+    use_all_routers().await;
 }

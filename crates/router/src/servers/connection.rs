@@ -97,6 +97,9 @@ pub(crate) struct Connection {
     pub(crate) used: Instant,
     /// A question of the router's own was given up: the answer must reach no client.
     pub(super) is_cut: bool,
+    /// It has been idle in a pool without clients, so its role may have been dropped and created again. A login does not
+    /// always reveal that, because the role can keep its OID on the router's own server.
+    pub(crate) must_check_role: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: BackendRegistration,
 }
@@ -513,6 +516,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         opened: now,
         used: now,
         is_cut: false,
+        must_check_role: false,
         failed: servers.failed.subscribe(),
         _listed: listed,
     }

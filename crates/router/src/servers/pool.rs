@@ -395,6 +395,13 @@ impl Pool {
         self.serve_waiting();
     }
 
+    /// Sets [`Connection::must_check_role`] for the connections that have been idle for this long.
+    pub(crate) fn require_role_check(&self, idle_min: Duration) {
+        for server in self.idle.borrow_mut().iter_mut() {
+            server.must_check_role |= server.used.elapsed() >= idle_min;
+        }
+    }
+
     /// Closes all idle connections, and lets those that are lent end when they come back.
     pub(crate) fn renew(self: &Rc<Self>) {
         self.opened_after.set(Some(Instant::now()));

@@ -79,6 +79,7 @@ impl Session {
     /// Whether the session can use a connection as it is.
     fn is_configured(&self, server: &Connection) -> bool {
         server.is_as(self.settings.wanted(), self.context.route().guarded)
+            && !server.must_check_role
             && !self.sequences.must_discard(&self.context, &self.settings, server)
     }
 
@@ -247,6 +248,10 @@ impl Session {
         }
         let interner = &self.context.worker.servers.settings;
         let restored = async {
+            if std::mem::take(&mut server.must_check_role) {
+                // This fails if the role was dropped.
+                server.ask("select session_user").await.inspect_err(|_| pool.renew())?;
+            }
             if self.sequences.must_discard(&self.context, &self.settings, &server) {
                 server.discard_sequences().await?;
             }
