@@ -52,7 +52,9 @@ async fn only_the_main_database_keeps_its_pool_without_clients() {
 async fn idle_pools_do_not_outlive_their_role() {
     let cluster = cluster(3).await;
     let create = "create role tester login password 'secret'";
-    cluster.write_endpoint().sql(create).await;
+    let admin =
+        Server { port: cluster.write_endpoint().port, ..crate::privileges::admin(cluster.node(1)) };
+    admin.sql(create).await;
     cluster.all_show("select to_regrole('tester')", &["tester"]).await;
     let tester =
         Server { user: "tester".into(), password: "secret".into(), ..cluster.write_endpoint() };
@@ -64,6 +66,6 @@ async fn idle_pools_do_not_outlive_their_role() {
     };
     use_all_routers().await;
     tokio::time::sleep(std::time::Duration::from_secs(6)).await;
-    cluster.write_endpoint().sql(&format!("drop role tester; {create}")).await;
+    admin.sql(&format!("drop role tester; {create}")).await;
     use_all_routers().await;
 }
