@@ -361,8 +361,7 @@ impl PendingClient {
         let slot = counts.enter(&worker.config(), role.as_ref(), user, database, slot);
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
         if let Some(role) = &role {
-            account.begins_with(&role.defaults);
-            account.is_limited.set(role.connections_max >= 0 || role.database_connections_max >= 0);
+            role.apply_to(&account);
         }
         let parameters = self.with_defaults(startup, database, role.as_ref());
         let known = role.is_some_and(|role| role.may_login && role.may_connect);

@@ -13,6 +13,7 @@ use synapsedb_pg::client::{self, Client};
 use tokio::time::timeout;
 
 use crate::route::cluster::Cluster;
+use crate::servers::account::Account;
 
 /// The service that looks up a role for a peer whose own server is down.
 const SERVICE: &str = "router.role";
@@ -45,6 +46,14 @@ pub(crate) struct Role {
     /// The `synapsedb.commit_scope` that the role or the database sets.
     #[serde(default)]
     pub(crate) commit_scope: Option<String>,
+}
+
+impl Role {
+    /// Records the properties that concern the role's pools.
+    pub(crate) fn apply_to(&self, account: &Account) {
+        account.begins_with(&self.defaults);
+        account.is_limited.set(self.connections_max >= 0 || self.database_connections_max >= 0);
+    }
 }
 
 /// Why a role could not be looked up on the local server.

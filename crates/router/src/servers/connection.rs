@@ -97,8 +97,8 @@ pub(crate) struct Connection {
     pub(crate) used: Instant,
     /// A question of the router's own was given up: the answer must reach no client.
     pub(super) is_cut: bool,
-    /// It has been idle in a pool without clients, so its role may have been dropped and created again. A login does not
-    /// always reveal that, because the role can keep its OID on the router's own server.
+    /// It has been idle in a pool without clients, so its role may have been dropped and created again. A login does
+    /// not always reveal that, because the role can keep its OID on the router's own server.
     pub(crate) must_check_role: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: BackendRegistration,
