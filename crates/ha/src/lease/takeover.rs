@@ -24,6 +24,8 @@ const ATTEMPT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often sessions that block the apply workers are terminated once `failover.catch_up_ms` has passed.
 const BLOCKERS_ENDED_EVERY: Duration = Duration::from_millis(200);
+/// How long a takeover may last before `ALLOW_CONNECTIONS false` is overridden.
+const REOPEN_AFTER: Duration = Duration::from_secs(3);
 
 const NO_WRITES_YET: &str = "this node is the primary but does not accept writes yet";
 const GLOBAL_TRANSACTIONS_MISSING: &str =
@@ -44,6 +46,16 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
             sleep(BLOCKERS_ENDED_EVERY).await;
         }
     };
+    let reopen_databases = async {
+        loop {
+            // The time that a starting agent waits for a majority does not count.
+            let is_current = member.raft.has_current_state();
+            sleep(REOPEN_AFTER).await;
+            if is_current {
+                member.databases.allow_connections().await;
+            }
+        }
+    };
     let taken_over = async {
         let news = take_over(member, epoch, patience).await?;
         await_global_transactions(member).await;
@@ -53,6 +65,7 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
     tokio::select! {
         news = taken_over => news,
         never = end_blockers => never,
+        never = reopen_databases => never,
     }
 }
 

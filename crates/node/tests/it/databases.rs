@@ -394,6 +394,34 @@ async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn template_without_connections_does_not_block_a_failover() {
+    let cluster = cluster().await;
+    failover::pause(&cluster).await;
+    let (write, second) = (router(&cluster, 2), cluster.node(2).agent_server());
+    psql(&write, "create database shop");
+    psql(&write.in_database("shop"), SHOP);
+    all_show(&cluster, "shop", ITEMS, &["100"]).await;
+    // Node 2 becomes the next primary, but cannot apply the last row.
+    cluster.command(&["node", "drain", "3"]);
+    await_state(cluster.node(2), "shop", "suspended").await;
+    second.sql("alter database shop is_template true allow_connections false").await;
+    let terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname = 'shop'";
+    eventually("no session remains", NOTICED, async || second.shows(terminate, &[]).await).await;
+    let insert = "set synchronous_commit = on; insert into item default values";
+    cluster.node(1).server().in_database("shop").sql(insert).await;
+
+    cluster.node(1).kill_agent();
+    failover::resume(&cluster).await;
+    eventually("node 2 accepts writes", NOTICED, async || {
+        write.shows("select node from synapsedb.node", &["2"]).await
+    })
+    .await;
+    assert_eq!(second.in_database("shop").value(ITEMS).await, "101");
+    let is_template = "select datistemplate from pg_database where datname = 'shop'";
+    assert_eq!(second.value(is_template).await, "t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn creation_ignores_open_transactions_and_precedes_all_statements() {
     let cluster = cluster().await;
     let (first, write) = (cluster.node(1), router(&cluster, 2));

@@ -25,7 +25,7 @@ use super::commands::Request;
 use super::entry::{Entry, InUse};
 use super::instances::{ComponentFactory, Manager, WAIT_MAX};
 use super::positions::Publishing;
-use super::{admission, commands};
+use super::{admission, commands, reopening};
 use crate::monitoring;
 
 /// Queries and resumes the additional databases. Without any, all methods return immediately.
@@ -91,6 +91,11 @@ impl Handle {
     pub async fn open(&self, id: DatabaseId) -> Result<(synapsedb_pg::Config, InUse)> {
         let (instance, in_use) = self.0.open(id).await?;
         Ok((instance.node().postgres.local(), in_use))
+    }
+
+    /// Has the running nodes reset `ALLOW_CONNECTIONS false` for the active databases. Failures are only logged.
+    pub async fn allow_connections(&self) {
+        reopening::reopen_everywhere(&self.0).await;
     }
 
     /// Verifies that no database contains orphans of this node's earlier terms.

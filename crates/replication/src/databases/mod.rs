@@ -4,8 +4,8 @@
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
 //! **Layers:** `entry` · `survey` ← `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
-//! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` ← `handle` · `suspension` ←
-//! `api` · `task`
+//! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
+//! `handle` · `suspension` ← `api` · `task`
 
 mod admission;
 mod api;
@@ -18,6 +18,7 @@ mod handle;
 mod instances;
 mod metrics;
 mod positions;
+mod reopening;
 mod reports;
 mod roles;
 mod status;
@@ -65,6 +66,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
     clones::serve(&manager);
     commands::serve(&manager);
     positions::serve(&manager);
+    reopening::serve(&manager);
     reports::serve(&manager);
     roles::serve(&manager);
     let (handle, checked, warning, lagging) =
