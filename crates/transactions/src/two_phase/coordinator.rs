@@ -24,7 +24,6 @@ use synapsedb_core::two_phase::{
 };
 use synapsedb_core::version::VersionVector;
 use synapsedb_replica::global::branches::BranchState;
-use synapsedb_replica::global::server;
 use synapsedb_replica::this_node::clock;
 use synapsedb_replica::this_node::progress::progress_of;
 use tokio::sync::watch;
@@ -35,7 +34,7 @@ use super::decoder::Prepared;
 use super::protocol::{
     Ballot, CALL_TIMEOUT, CHANGES, CommitCall, CommitProgress, POLL, RETRY_PAUSE, VOTE, VoteRequest,
 };
-use super::{TwoPhase, commit_group, failure};
+use super::{TwoPhase, commit_group, failure, positions};
 
 /// One transaction that this node coordinates.
 #[derive(Default)]
@@ -303,17 +302,12 @@ impl Run<'_> {
         let (gid, recent) = (&self.request.gid, &self.two_phase.recent);
         // The writer's constraint checks may have missed a released transaction. The voters must have applied it.
         drop(recent.branches.await_released().await);
-        let client = recent.node.shared_sql().await?;
         // Read as early as possible, because the voters must wait for every commit that it includes.
         let tail = async {
             recent.wait_decoded(last_commit, Duration::MAX).await?;
             anyhow::Ok(recent.spools.tails().get(gid.origin()))
         };
-        let ((mut seen, ..), xid, tail) = tokio::try_join!(
-            progress_of(&recent.node, &client),
-            server::prepared_xid(&recent.node, gid),
-            tail,
-        )?;
+        let ((mut seen, xid), tail) = tokio::try_join!(positions::read(self.two_phase, gid), tail)?;
         // The server stops decoding a transaction that is rolled back, so its change set could be incomplete.
         let xid = xid.context("the prepared transaction was rolled back")?;
         self.attempt.xid.get_or_init(|| xid);

@@ -13,6 +13,7 @@ mod coordinator;
 mod decoder;
 mod failure;
 mod finisher;
+mod positions;
 mod protocol;
 mod recovery;
 mod rivals;
