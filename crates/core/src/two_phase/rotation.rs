@@ -37,6 +37,11 @@ impl VoterRotation {
         (self.usual_us * DELAY_FACTOR / 1000).clamp(DELAY_MS_MIN, DELAY_MS_MAX)
     }
 
+    /// The usual time to obtain a quorum.
+    pub fn usual_us(&self) -> u64 {
+        self.usual_us
+    }
+
     /// Records how long a transaction took to obtain its quorum.
     pub fn record_duration(&mut self, duration_us: u64) {
         self.usual_us = (7 * self.usual_us + duration_us.min(DELAY_MS_MAX * 1000)) / 8;

@@ -25,12 +25,13 @@ pub(super) struct Group<T> {
     members: Vec<T>,
 }
 
+/// What the member that has just joined must do.
 #[derive(Debug, PartialEq, Eq)]
-enum Action<T> {
+pub(super) enum Action<T> {
     /// Limit the delay of the group with this number.
     StartTimer(u64),
     Wait,
-    Propose(Vec<T>),
+    Complete(Vec<T>),
 }
 
 impl<T> Default for Group<T> {
@@ -41,10 +42,10 @@ impl<T> Default for Group<T> {
 
 impl<T> Group<T> {
     /// A group is complete with half of the commits in progress, so that the other half keeps the nodes busy.
-    fn join(&mut self, member: T, concurrent: usize) -> Action<T> {
+    pub(super) fn join(&mut self, member: T, concurrent: usize) -> Action<T> {
         self.members.push(member);
         if concurrent < CONCURRENT_MIN || 2 * self.members.len() >= concurrent {
-            Action::Propose(self.close(self.number))
+            Action::Complete(self.close(self.number))
         } else if self.members.len() == 1 {
             Action::StartTimer(self.number)
         } else {
@@ -53,7 +54,7 @@ impl<T> Group<T> {
     }
 
     /// Takes the members of a group, unless that has been closed already.
-    fn close(&mut self, number: u64) -> Vec<T> {
+    pub(super) fn close(&mut self, number: u64) -> Vec<T> {
         if number != self.number {
             return Vec::new();
         }
@@ -67,7 +68,7 @@ pub(super) fn propose(two_phase: &TwoPhase, proposal: Proposal, vote_time: Durat
     let concurrent = two_phase.attempts.pending();
     let action = two_phase.group.lock().join(proposal, concurrent);
     match action {
-        Action::Propose(proposals) => two_phase.recent.node.raft.propose_decisions(proposals),
+        Action::Complete(proposals) => two_phase.recent.node.raft.propose_decisions(proposals),
         Action::Wait => {}
         Action::StartTimer(number) => {
             let (group, recent) = (two_phase.group.clone(), two_phase.recent.clone());
@@ -89,10 +90,10 @@ mod tests {
     #[test]
     fn commits_wait_only_under_load_and_are_proposed_once() {
         let mut group = Group::default();
-        assert_eq!(group.join('a', 5), Action::Propose(vec!['a']));
+        assert_eq!(group.join('a', 5), Action::Complete(vec!['a']));
         assert_eq!(group.join('b', 6), Action::StartTimer(1));
         assert_eq!(group.join('c', 6), Action::Wait);
-        assert_eq!(group.join('d', 6), Action::Propose(vec!['b', 'c', 'd']));
+        assert_eq!(group.join('d', 6), Action::Complete(vec!['b', 'c', 'd']));
         assert_eq!(group.join('e', 6), Action::StartTimer(2));
         assert!(group.close(1).is_empty());
         assert_eq!(group.close(2), ['e']);
