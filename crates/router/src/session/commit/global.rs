@@ -30,6 +30,7 @@ use crate::wire::messages::{self, error_field, put_message};
 
 const OUTCOME_UNKNOWN: &str = "08007";
 const PREPARE_GLOBAL: &str = without_comments!(include_str!("prepare_global.sql"));
+const CHAIN_COLUMNS: &str = without_comments!(include_str!("chain_columns.sql"));
 
 /// Why a transaction was not passed to the coordinator.
 enum NotPrepared {
@@ -115,7 +116,7 @@ impl CommitState {
         let table = failure.violation.as_ref().map(|violation| violation.table.as_str());
         if failure.sqlstate.starts_with("23")
             && attempt.shards.has_upsert(table)
-            && !violation::has_key(&failure, attempt.column(5))
+            && !violation::has_key(&failure, attempt.column(2))
         {
             // The retry finds the row that was inserted concurrently.
             (failure.sqlstate, failure.violation) = ("40001".to_owned(), None);
@@ -180,7 +181,7 @@ impl CommitState {
         }
         // Elsewhere than at the write endpoint, no lease ensures that the node knows which shards it owns.
         let is_unleased = epoch.is_none() && shards.is_distributed();
-        let votes = if is_unleased { Votes::ALL } else { Votes::parse(attempt.column(4)) };
+        let votes = if is_unleased { Votes::ALL } else { Votes::parse(attempt.column(1)) };
         attempt.prepare(&gid, value).await.inspect_err(|why| {
             if matches!(why, NotPrepared::Lost(_)) || attempt.is_prepared() {
                 service.abort(&gid);
@@ -236,7 +237,10 @@ impl CommitState {
 impl Attempt<'_> {
     /// Registers the transaction as a global one, if it needs a vote. Returns whether it does.
     async fn register(&mut self, gid: &Gid, written: &str) -> Result<bool, NotPrepared> {
-        let sql = PREPARE_GLOBAL.replace("$1", &literal(gid)).replace("$2", written);
+        let mut sql = PREPARE_GLOBAL.replace("$1", &literal(gid)).replace("$2", written);
+        if self.commit.traits.has(Flags::BEGIN) {
+            sql.push_str(CHAIN_COLUMNS);
+        }
         let statements =
             &[violation::REQUEST_KEYS, sql.as_str()][usize::from(!self.shards.needs_keys())..];
         if let Some(error) =
@@ -279,7 +283,7 @@ impl Attempt<'_> {
         let statements = &["begin", sql.as_str()][usize::from(self.commit.in_block)..];
         match self.server.run_hidden(statements, Ending::Sync, &mut self.responses).await? {
             Some(error)
-                if !self.column(4).is_empty()
+                if !self.column(1).is_empty()
                     && error_field(&error, b'C') == Some("0A000")
                     && error_field(&error, b'W').is_none() =>
             {
@@ -334,10 +338,10 @@ impl Attempt<'_> {
     /// Starts the next transaction of COMMIT AND CHAIN. If that fails, the connection is cut, so that the client's
     /// next statement fails instead of running outside a transaction.
     async fn chain(&mut self) {
-        let access = if self.column(2) == "on" { "only" } else { "write" };
-        let not = if self.column(3) == "on" { "" } else { "not" };
+        let access = if self.column(4) == "on" { "only" } else { "write" };
+        let not = if self.column(5) == "on" { "" } else { "not" };
         let sql =
-            format!("begin isolation level {}, read {access}, {not} deferrable", self.column(1));
+            format!("begin isolation level {}, read {access}, {not} deferrable", self.column(3));
         let started = self.server.run_hidden(&[&sql], Ending::Sync, &mut self.responses).await;
         if !matches!(started, Ok(None)) {
             self.server.io.cut();
