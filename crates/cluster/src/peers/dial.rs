@@ -8,24 +8,24 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
-use super::hello::{self, HelloResponse};
+use super::hello::{self, Hello, HelloResponse};
 use super::{Config, PeerStream, Shared};
 use crate::os::tcp;
 use crate::tls::Refusal;
 
-/// Dials `node` at `address` for `service`.
+/// Dials `node` at `address` with this greeting.
 pub(super) async fn dial(
     shared: &Shared,
     node: NodeId,
     address: &str,
-    service: &str,
+    hello: &Hello,
 ) -> Result<PeerStream> {
     let tcp =
         timeout(shared.config.connect_timeout(), TcpStream::connect(address)).await.map_err(
             |_| anyhow!("connection timed out after {} ms", shared.config.connect_timeout_ms),
         )??;
     tune(&tcp, &shared.config)?;
-    timeout(shared.config.handshake_timeout(), greet(shared, node, tcp, address, service))
+    timeout(shared.config.handshake_timeout(), greet(shared, node, tcp, address, hello))
         .await
         .map_err(|_| {
             anyhow!("handshake timed out after {} ms", shared.config.handshake_timeout_ms)
@@ -37,7 +37,7 @@ async fn greet(
     node: NodeId,
     tcp: TcpStream,
     address: &str,
-    service: &str,
+    hello: &Hello,
 ) -> Result<PeerStream> {
     let name = shared.tls.server_name(node);
     let stream = shared.tls.connector().connect(name, tcp).await.map_err(|error| {
@@ -51,7 +51,7 @@ async fn greet(
     // A server of TLS 1.3 looks at our certificate only after our side of the handshake is done, so its refusal
     // arrives here, as an alert.
     let refused = |error: std::io::Error| anyhow!("the peer refused this node: {error}");
-    hello::send(&mut io, &shared.hello(service)).await.map_err(refused)?;
+    hello::send(&mut io, hello).await.map_err(refused)?;
     let answer = hello::receive::<HelloResponse>(&mut io).await.map_err(refused)?;
     let theirs = match answer {
         Some(HelloResponse::Welcome(hello)) => hello,

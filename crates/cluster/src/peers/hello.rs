@@ -33,6 +33,9 @@ pub(super) struct Hello {
     pub(super) restored: Option<Uuid>,
     /// What the dialling side wants.
     pub(super) service: String,
+    /// The connection carries only calls between the data runtimes. Earlier releases serve it like any other.
+    #[serde(default)]
+    pub(super) is_for_data: bool,
 }
 
 /// The accepting side's response to a greeting.
@@ -57,6 +60,7 @@ impl Shared {
             incarnation: self.identity.incarnation,
             restored: self.identity.restored,
             service: service.to_owned(),
+            is_for_data: false,
         }
     }
 

@@ -21,6 +21,8 @@ use super::{CallError, Shared, dial, hello};
 
 /// How many frames are written in one go.
 const WRITE_BATCH: usize = 64;
+/// The interval between attempts to open the connection of the data runtime.
+const DATA_DIAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The way to one peer.
 pub(super) struct Link {
@@ -81,8 +83,12 @@ impl Link {
             return Err(CallError::TooLong { bytes: body.len(), max });
         }
         let attempt = async {
-            let connection = self.connection(shared).await?;
-            connection.call(self.node, service, database, body).await
+            let (mut connection, name) =
+                (self.connection(shared).await?, database.qualify(service));
+            if shared.is_data_call(&name) {
+                connection = self.data_connection(shared, &connection).unwrap_or(connection);
+            }
+            connection.call(self.node, service, name.into(), body).await
         };
         match tokio::time::timeout(timeout, attempt).await {
             Ok(answer) => answer,
@@ -120,6 +126,28 @@ impl Link {
         }
     }
 
+    /// The connection of the data runtime, which ends with `main`. It is opened in the background.
+    fn data_connection(
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
+        main: &Arc<Connection>,
+    ) -> Option<Arc<Connection>> {
+        let mut data = main.data.lock();
+        data.open.take_if(|open| open.closed.is_cancelled());
+        if data.open.is_none() && data.dialed.is_none_or(|at| at.elapsed() > DATA_DIAL_INTERVAL) {
+            data.dialed = Some(Instant::now());
+            let (link, shared, main) = (self.clone(), shared.clone(), main.clone());
+            tokio::spawn(async move {
+                let hello = hello::Hello { is_for_data: true, ..shared.hello(hello::CALLS) };
+                if let Ok(stream) = dial::dial(&shared, link.node, &link.address, &hello).await {
+                    let start = || Connection::start(&shared, stream.io, Some(&main));
+                    main.data.lock().open.get_or_insert_with(start);
+                }
+            });
+        }
+        data.open.clone()
+    }
+
     fn unreachable(&self, reason: String) -> CallError {
         CallError::Unreachable { node: self.node, address: self.address.clone(), reason }
     }
@@ -140,15 +168,16 @@ impl Link {
         }
         let (link, shared) = (self.clone(), shared.clone());
         tokio::spawn(async move {
+            let hello = shared.hello(hello::CALLS);
             let dialled = tokio::select! {
-                dialled = dial::dial(&shared, link.node, &link.address, hello::CALLS) => {
+                dialled = dial::dial(&shared, link.node, &link.address, &hello) => {
                     dialled.map_err(|error| format!("{error:#}"))
                 }
                 () = shared.closed.cancelled() => Err("the agent is stopping".to_owned()),
             };
             link.state.send_modify(|state| {
                 *state = match dialled {
-                    Ok(stream) => State::Open(Connection::start(&shared, stream.io)),
+                    Ok(stream) => State::Open(Connection::start(&shared, stream.io, None)),
                     Err(reason) => failed(state, &shared, reason),
                 };
             });
@@ -197,20 +226,31 @@ struct Connection {
     in_flight: Semaphore,
     pending: Mutex<PendingCalls>,
     next: AtomicU64,
-    received: Mutex<Instant>,
+    /// Both connections to a peer share it.
+    received: Arc<Mutex<Instant>>,
     closed: CancellationToken,
+    data: Mutex<DataConnection>,
+}
+
+/// See [`Link::data_connection`].
+#[derive(Default)]
+struct DataConnection {
+    open: Option<Arc<Connection>>,
+    dialed: Option<Instant>,
 }
 
 impl Connection {
-    fn start(shared: &Arc<Shared>, io: TlsStream<TcpStream>) -> Arc<Self> {
+    fn start(shared: &Arc<Shared>, io: TlsStream<TcpStream>, main: Option<&Self>) -> Arc<Self> {
         let (requests, queue) = mpsc::channel(shared.config.calls_in_flight_max);
         let connection = Arc::new(Self {
             requests,
             in_flight: Semaphore::new(shared.config.calls_in_flight_max),
             pending: Mutex::default(),
             next: AtomicU64::new(0),
-            received: Mutex::new(Instant::now()),
-            closed: shared.closed.child_token(),
+            received: main
+                .map_or_else(|| Arc::new(Instant::now().into()), |it| it.received.clone()),
+            closed: main.map_or(&shared.closed, |it| &it.closed).child_token(),
+            data: Mutex::default(),
         });
         let (read, write) = tokio::io::split(io);
         tokio::spawn(write_frames(write, queue, connection.closed.clone()));
@@ -242,7 +282,7 @@ impl Connection {
         self: &Arc<Self>,
         node: NodeId,
         service: &'static str,
-        database: DatabaseId,
+        qualified_name: Bytes,
         body: Bytes,
     ) -> Result<Bytes, CallError> {
         let disconnected = || CallError::Disconnected { node, service };
@@ -258,8 +298,7 @@ impl Connection {
             pending.insert(number, sender);
         }
         let _guard = PendingCallGuard { connection: self, number };
-        let service_name = Bytes::from(database.qualify(service));
-        let request = Frame::Request { number, service: service_name, body };
+        let request = Frame::Request { number, service: qualified_name, body };
         self.requests.send(request).await.map_err(|_| disconnected())?;
         match answer.await {
             Ok(Ok(body)) => Ok(body),

@@ -6,12 +6,15 @@
 //! Calls to one peer share one connection and are distinguished by number, so a slow call does not delay others
 //! ([`link`] connects and calls, [`serve`] responds). Each stream has a dedicated connection. Both begin with a
 //! greeting ([`hello`]) that validates cluster, node and service.
+//!
+//! Calls from one data runtime to another share a second connection, which those runtimes drive. That saves four
+//! wakeups of another thread per call.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -207,6 +210,7 @@ struct Shared {
     metrics: metrics::Metrics,
     levels: Mutex<Levels>,
     local_address: SocketAddr,
+    data_runtime: OnceLock<tokio::runtime::Handle>,
     /// Ends every connection.
     closed: CancellationToken,
 }
@@ -221,6 +225,14 @@ impl Shared {
 
     fn call_handler(&self, service: &str) -> Option<CallHandler> {
         self.calls.read().get(service).cloned()
+    }
+
+    /// Whether both the caller and the handler of this service run on the data runtime.
+    fn is_data_call(&self, service: &str) -> bool {
+        self.data_runtime.get().is_some_and(|data| {
+            tokio::runtime::Handle::current().id() == data.id()
+                && self.calls.read().get(service).is_some_and(|(_, it)| it.id() == data.id())
+        })
     }
 
     fn link(&self, node: NodeId) -> Option<Arc<link::Link>> {
@@ -282,6 +294,7 @@ pub fn new(
         levels: Mutex::default(),
         metrics: metrics::Metrics::new(&mut registry),
         local_address,
+        data_runtime: OnceLock::new(),
         closed: CancellationToken::new(),
     });
     let task = Task::new(listener, Arc::clone(&shared));
@@ -298,6 +311,11 @@ impl Handle {
     /// A handle that serves and calls the services of an additional database.
     pub fn of_database(&self, database: DatabaseId) -> Self {
         Self { shared: self.shared.clone(), database, withdrawn: CancellationToken::new() }
+    }
+
+    /// Declares the current runtime to be the data runtime.
+    pub fn set_data_runtime(&self) {
+        self.shared.data_runtime.get_or_init(tokio::runtime::Handle::current);
     }
 
     /// Whether [`Handle::withdraw`] has been called.
@@ -433,12 +451,11 @@ impl Handle {
     /// [`CallError::UnknownPeer`] and [`CallError::Unreachable`].
     pub async fn open(&self, node: NodeId, service: &'static str) -> Result<PeerStream, CallError> {
         let link = self.link(node)?;
-        dial::dial(&self.shared, node, link.address(), &self.database.qualify(service))
-            .await
-            .map_err(|error| {
-                let reason = format!("{error:#}");
-                CallError::Unreachable { node, address: link.address().to_owned(), reason }
-            })
+        let hello = self.shared.hello(&self.database.qualify(service));
+        dial::dial(&self.shared, node, link.address(), &hello).await.map_err(|error| {
+            let reason = format!("{error:#}");
+            CallError::Unreachable { node, address: link.address().to_owned(), reason }
+        })
     }
 
     /// The members are these from now on, this node apart: links to others end, an address that has changed is dialled

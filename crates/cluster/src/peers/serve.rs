@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::frame::Frame;
 use super::hello::{self, Hello, HelloResponse};
 use super::link::write_frames;
-use super::{PeerStream, Shared, StreamHandler, dial};
+use super::{BoxFuture, PeerStream, Shared, StreamHandler, dial};
 use crate::runtime::tasks::Shutdown;
 use crate::tls::Refusal;
 
@@ -137,7 +137,7 @@ async fn serve_stream((handler, runtime): StreamHandler, mut stream: PeerStream)
 
 /// The handshake and the greeting; a refusal has been told to the peer as far as it can be.
 async fn greet(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     tcp: TcpStream,
 ) -> Result<(NodeId, RequestedService, PeerStream), (Refusal, String)> {
     let by_io = |error: std::io::Error| (Refusal::of_io(&error), error.to_string());
@@ -175,7 +175,7 @@ async fn greet(
 }
 
 fn check(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     certified: Result<NodeId, Refusal>,
     hello: Option<Hello>,
 ) -> Result<(NodeId, Hello, RequestedService), (Refusal, String)> {
@@ -185,7 +185,14 @@ fn check(
     let hello =
         hello.ok_or_else(|| (Refusal::BadHello, "invalid greeting from the peer".to_owned()))?;
     shared.check_hello(peer, &hello)?;
-    let requested = if hello.service == hello::CALLS {
+    let requested = if let Some(runtime) = shared.data_runtime.get().filter(|_| hello.is_for_data) {
+        let shared = shared.clone();
+        let handler = move |stream: PeerStream| -> BoxFuture<()> {
+            let shared = shared.clone();
+            Box::pin(async move { answer_calls(&shared, peer, stream.io).await })
+        };
+        RequestedService::Stream((Arc::new(handler), runtime.clone()))
+    } else if hello.service == hello::CALLS {
         RequestedService::Calls
     } else {
         let handler = shared.stream_handler(&hello.service).ok_or_else(|| {

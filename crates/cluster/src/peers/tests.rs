@@ -345,6 +345,28 @@ fn serve_echo(peers: &Handle) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_connection_of_the_data_runtime_ends_with_the_main_one() {
+    let cluster = TestCluster::new(2);
+    let nodes = [cluster.start(1), cluster.start(2)];
+    for started in &nodes {
+        started.peers.set_data_runtime();
+        serve_echo(&started.peers);
+    }
+    let connections = async |count| {
+        let accepted = || counted(&nodes[1].registry, "synapsedb_peers_accepted_connections");
+        eventually("the number of connections", || (accepted() == count).then_some(())).await;
+    };
+    let call = || nodes[0].peers.call(node(2), "echo", Bytes::from_static(b"hi"));
+    for _ in 0..2 {
+        assert_eq!(call().await.unwrap(), "1:hi");
+        connections(2).await;
+        assert_eq!(call().await.unwrap(), "1:hi");
+        nodes[0].peers.link(node(2)).unwrap().close();
+        connections(0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_call_each_other() {
     let cluster = TestCluster::new(3);
     let nodes: Vec<_> = (1..=3).map(|number| cluster.start(number)).collect();
