@@ -185,8 +185,14 @@ async fn open_stream(
     let timeout = Duration::from_millis(recent.node.config.stream_timeout_ms);
     let mut stream = recent.node.peers.open(source, serve::SERVICE).await?;
     let after = writer.tail().commit_lsn;
-    let request =
-        SpoolRequest { format: serve::FORMAT, origin, incarnation, after, confirmations: true };
+    let request = SpoolRequest {
+        format: serve::FORMAT,
+        origin,
+        incarnation,
+        after,
+        confirmations: true,
+        defers_syncs: true,
+    };
     let greeting = async {
         messages::write_json(&mut stream.io, &request).await?;
         messages::read_json(&mut stream.io, serve::GREETING_BYTES_MAX).await
@@ -232,8 +238,8 @@ async fn receive(
                 }
                 let taken = append(recent, writer, &mut buffer, &mut marks, origin)?;
                 silent_since = Instant::now();
+                answers.received(&taken, dirty);
                 dirty |= taken.frames;
-                answers.hurried(taken.hurry);
                 if !recent.node.writes.is_idle() { tick.stir(); }
             }
             tail = synced(&mut syncing) => {
@@ -264,7 +270,7 @@ async fn receive(
                 }
             }
         }
-        if dirty && syncing.is_none() && answers.hurry() > Class::Local {
+        if dirty && syncing.is_none() && answers.needs_sync() {
             dirty = false;
             // In class `applied`, the commit also waits for the apply worker, which may need this thread.
             let is_quorum = answers.hurry() == Class::Quorum;
@@ -280,6 +286,8 @@ struct AckState {
     now: Ack,
     sent: Ack,
     wanted: Option<(Class, Instant)>,
+    /// The sender has deferred the sync of all frames that still need one.
+    is_deferred: bool,
 }
 
 impl AckState {
@@ -288,10 +296,17 @@ impl AckState {
         recent.node.metrics.spool_syncs.inc();
     }
 
-    fn hurried(&mut self, hurry: Option<Class>) {
-        if let Some(class) = hurry {
-            self.wanted = Some((class, Instant::now()));
+    /// `was_dirty` means that earlier frames still need a sync.
+    fn received(&mut self, buffer: &BufferSummary, was_dirty: bool) {
+        if let Some(class) = buffer.hurry {
+            (self.wanted, self.is_deferred) = (Some((class, Instant::now())), false);
+        } else if buffer.frames {
+            self.is_deferred = buffer.defers_sync && (self.is_deferred || !was_dirty);
         }
+    }
+
+    fn needs_sync(&self) -> bool {
+        !self.is_deferred && self.hurry() > Class::Local
     }
 
     /// The class that commits recently waited for. A transaction may be applied some time after its arrival.
@@ -311,8 +326,10 @@ impl AckState {
 }
 
 /// The contents of a receive buffer that has been processed.
+#[derive(Default)]
 struct BufferSummary {
     frames: bool,
+    defers_sync: bool,
     hurry: Option<Class>,
 }
 
@@ -333,7 +350,7 @@ fn append(
     origin: NodeId,
 ) -> Result<BufferSummary> {
     let refused = || format!("could not append a frame of node {origin} to the spool");
-    let mut taken = BufferSummary { frames: false, hurry: None };
+    let mut taken = BufferSummary::default();
     while let Some(prefix) = buffer.first_chunk::<4>() {
         let prefix = u32::from_le_bytes(*prefix);
         if prefix == serve::CONFIRMED {
@@ -345,7 +362,7 @@ fn append(
             continue;
         }
         let sign = match prefix {
-            serve::ALIVE => Some(None),
+            serve::ALIVE | serve::DEFER_SYNC => Some(None),
             serve::HURRY_DURABLE => Some(Some(Class::Quorum)),
             serve::HURRY_VISIBLE => Some(Some(Class::Applied)),
             _ => None,
@@ -353,6 +370,7 @@ fn append(
         if let Some(hurry) = sign {
             buffer.advance(4);
             taken.hurry = hurry.or(taken.hurry);
+            taken.defers_sync |= prefix == serve::DEFER_SYNC;
             continue;
         }
         let rest = prefix as usize;
@@ -388,4 +406,24 @@ fn append(
     }
     writer.show().with_context(refused)?;
     Ok(taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deferral_never_cancels_a_requested_sync() {
+        let mut state = AckState::default();
+        let mut receive = |frames, defers_sync, is_urgent: bool, was_dirty| {
+            let hurry = is_urgent.then_some(Class::Quorum);
+            state.received(&BufferSummary { frames, defers_sync, hurry }, was_dirty);
+            state.needs_sync()
+        };
+        assert!(receive(true, true, true, false), "both codes in one buffer");
+        assert!(receive(true, true, false, true), "the requested sync has not started");
+        assert!(!receive(true, true, false, false) && !receive(true, true, false, true));
+        assert!(!receive(false, false, false, true), "a keepalive");
+        assert!(receive(false, false, true, true), "the end of the deferral");
+    }
 }

@@ -1,9 +1,9 @@
 //! Serves spools to peers: any origin that this node has, from any position.
 //!
 //! A stream starts with a [`SpoolRequest`] and a [`SpoolResponse`]. The sender then sends length-prefixed frames,
-//! interspersed with control codes in place of a length: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`] or
-//! [`CONFIRMED`]. The receiver sends acknowledgments of two LSNs each: the last commit on its disk, and the last commit
-//! that is visible to its readers.
+//! interspersed with control codes in place of a length: [`ALIVE`], [`HURRY_DURABLE`], [`HURRY_VISIBLE`],
+//! [`DEFER_SYNC`] or [`CONFIRMED`]. The receiver sends acknowledgments of two LSNs each: the last commit on its disk,
+//! and the last commit that is visible to its readers.
 //!
 //! A large transaction is forwarded while it is still being written. If it is rolled back, the stream ends.
 
@@ -43,6 +43,10 @@ pub(crate) const HURRY_VISIBLE: u32 = u32::MAX - 1;
 /// orphans.
 pub(crate) const CONFIRMED: u32 = u32::MAX - 2;
 
+/// In place of a frame's length: other peers complete the quorum, so the preceding frames need no sync until the
+/// next [`HURRY_DURABLE`].
+pub(crate) const DEFER_SYNC: u32 = u32::MAX - 3;
+
 /// The maximum size of a request or response; both are a few hundred bytes.
 pub(crate) const GREETING_BYTES_MAX: u32 = 64 << 10;
 
@@ -56,6 +60,9 @@ pub(crate) struct SpoolRequest {
     /// Whether the peer understands [`CONFIRMED`].
     #[serde(default)]
     pub(crate) confirmations: bool,
+    /// Whether the peer understands [`DEFER_SYNC`].
+    #[serde(default)]
+    pub(crate) defers_syncs: bool,
 }
 
 /// The response to a [`SpoolRequest`], sent before any frames.
@@ -132,11 +139,12 @@ where
     let mut sent_confirmed = Default::default();
     let (gather, mut next_batch) =
         (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
+    let is_outside_quorum = || durability.is_some_and(|it| it.is_outside_quorum(peer));
+    let mut sync_due = None;
     loop {
-        if Instant::now() < next_batch
-            && !recent.node.has_shard_owners()
-            && durability.is_some_and(|it| it.is_outside_quorum(peer))
-        {
+        // Shard owners wait for the rows, so only their syncs are batched.
+        let has_owners = recent.node.has_shard_owners();
+        if Instant::now() < next_batch && !has_owners && is_outside_quorum() {
             tokio::time::sleep_until(next_batch).await;
         }
         next_batch = Instant::now() + gather;
@@ -144,14 +152,11 @@ where
             write_piece(recent, io, piece).await?;
             sent = true;
         }
-        if std::mem::take(&mut sent)
-            && let Some(durability) = durability
-        {
-            match durability.hurry() {
-                Class::Local => {}
-                Class::Quorum => io.write_u32_le(HURRY_DURABLE).await?,
-                Class::Applied => io.write_u32_le(HURRY_VISIBLE).await?,
-            }
+        let is_overdue = sync_due.is_some_and(|due| due <= Instant::now());
+        if let Some(durability) = durability.filter(|_| std::mem::take(&mut sent) || is_overdue) {
+            let defers = has_owners && request.defers_syncs && !is_overdue && is_outside_quorum();
+            sync_due = defers.then_some(sync_due.unwrap_or(next_batch));
+            write_urgency(io, durability.hurry(), defers).await?;
         }
         let state = recent.node.raft.state();
         let term = state.terms.open_of(request.origin).map(|term| term.id).unwrap_or_default();
@@ -177,7 +182,21 @@ where
                 Err(_) => io.write_u32_le(ALIVE).await?,
             },
             Ok(()) = confirmed.changed(), if is_awaited => {}
+            () = tokio::time::sleep_until(sync_due.unwrap_or(next_batch)), if sync_due.is_some() => {}
         }
+    }
+}
+
+/// Tells the peer what commits wait for.
+async fn write_urgency<W>(io: &mut W, class: Class, defers_sync: bool) -> std::io::Result<()>
+where
+    W: tokio::io::AsyncWrite + Unpin,
+{
+    match class {
+        Class::Local => Ok(()),
+        Class::Quorum if defers_sync => io.write_u32_le(DEFER_SYNC).await,
+        Class::Quorum => io.write_u32_le(HURRY_DURABLE).await,
+        Class::Applied => io.write_u32_le(HURRY_VISIBLE).await,
     }
 }
 
