@@ -76,7 +76,6 @@ async fn start(
     // The local server depends on nothing and takes longest to start.
     let postgres = &agent.add(postgres::new(config.postgres.clone())?);
     let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
-
     data.within(|| cluster.peers.set_data_runtime());
     // A joining node starts as a copy of another node.
     data.within(|| remote_seed::offer(cluster, postgres.local(), &config));
