@@ -27,7 +27,7 @@ pub(super) struct Group<T> {
 
 /// What the member that has just joined must do.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action<T> {
+enum Action<T> {
     /// Limit the delay of the group with this number.
     StartTimer(u64),
     Wait,
@@ -42,7 +42,7 @@ impl<T> Default for Group<T> {
 
 impl<T> Group<T> {
     /// A group is complete with half of the commits in progress, so that the other half keeps the nodes busy.
-    pub(super) fn join(&mut self, member: T, concurrent: usize) -> Action<T> {
+    fn join(&mut self, member: T, concurrent: usize) -> Action<T> {
         self.members.push(member);
         if concurrent < CONCURRENT_MIN || 2 * self.members.len() >= concurrent {
             Action::Complete(self.close(self.number))
@@ -54,7 +54,7 @@ impl<T> Group<T> {
     }
 
     /// Takes the members of a group, unless that has been closed already.
-    pub(super) fn close(&mut self, number: u64) -> Vec<T> {
+    fn close(&mut self, number: u64) -> Vec<T> {
         if number != self.number {
             return Vec::new();
         }
@@ -63,24 +63,40 @@ impl<T> Group<T> {
     }
 }
 
-/// Proposes a commit whose votes took `vote_time`.
-pub(super) fn propose(two_phase: &TwoPhase, proposal: Proposal, vote_time: Duration) {
-    let concurrent = two_phase.attempts.pending();
-    let action = two_phase.group.lock().join(proposal, concurrent);
+/// Adds a member to a group, which is closed when it is complete, or `delay` after its first member has joined.
+/// The member that closes it calls `process` with all members.
+pub(super) fn submit<T: Send + 'static>(
+    two_phase: &TwoPhase,
+    group: &Arc<Mutex<Group<T>>>,
+    member: T,
+    concurrent: usize,
+    delay: Duration,
+    process: impl FnOnce(Vec<T>) + Send + 'static,
+) {
+    let action = group.lock().join(member, concurrent);
     match action {
-        Action::Complete(proposals) => two_phase.recent.node.raft.propose_decisions(proposals),
+        Action::Complete(members) => process(members),
         Action::Wait => {}
         Action::StartTimer(number) => {
-            let (group, recent) = (two_phase.group.clone(), two_phase.recent.clone());
+            let group = group.clone();
             two_phase.spawn(async move {
-                tokio::time::sleep(vote_time.min(DELAY_MAX)).await;
-                let proposals = group.lock().close(number);
-                if !proposals.is_empty() {
-                    recent.node.raft.propose_decisions(proposals);
+                tokio::time::sleep(delay).await;
+                let members = group.lock().close(number);
+                if !members.is_empty() {
+                    process(members);
                 }
             });
         }
     }
+}
+
+/// Proposes a commit whose votes took `vote_time`.
+pub(super) fn propose(two_phase: &TwoPhase, proposal: Proposal, vote_time: Duration) {
+    let (concurrent, delay) = (two_phase.attempts.pending(), vote_time.min(DELAY_MAX));
+    let recent = two_phase.recent.clone();
+    submit(two_phase, &two_phase.group, proposal, concurrent, delay, move |proposals| {
+        recent.node.raft.propose_decisions(proposals);
+    });
 }
 
 #[cfg(test)]

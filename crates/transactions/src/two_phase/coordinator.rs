@@ -136,7 +136,7 @@ fn start(two_phase: &Arc<TwoPhase>, request: CommitRequest) -> Arc<Attempt> {
 
 /// The coordination of one transaction.
 struct Run<'a> {
-    two_phase: &'a TwoPhase,
+    two_phase: &'a Arc<TwoPhase>,
     attempt: &'a Attempt,
     request: &'a CommitRequest,
     branch: watch::Receiver<BranchState>,
@@ -265,7 +265,7 @@ impl Run<'_> {
 
     /// Waits for the decoder while it makes progress.
     async fn decoded(&self) -> Result<Prepared, CommitFailure> {
-        let (gid, TwoPhase { decoder, recent, .. }) = (&self.request.gid, self.two_phase);
+        let (gid, TwoPhase { decoder, recent, .. }) = (&self.request.gid, &**self.two_phase);
         let restarted = || {
             failure::unavailable(gid.origin(), "its agent or server restarted during the commit")
         };

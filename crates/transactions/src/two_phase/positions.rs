@@ -17,7 +17,7 @@ use synapsedb_replica::this_node::origin::parse_origin_in;
 use tokio::sync::oneshot;
 
 use super::TwoPhase;
-use super::commit_group::{Action, Group};
+use super::commit_group::{Group, submit};
 
 /// The first coordinator of a group waits for at most half the usual time of a vote, up to this limit.
 const DELAY_MAX: Duration = Duration::from_millis(10);
@@ -32,30 +32,17 @@ type Reader = (String, oneshot::Sender<Result<Positions>>);
 type Positions = (VersionVector, Option<u32>);
 
 /// Reads the positions for a transaction of this node. The query starts after the call.
-pub(super) async fn read(two_phase: &TwoPhase, gid: &Gid) -> Result<Positions> {
+pub(super) async fn read(two_phase: &Arc<TwoPhase>, gid: &Gid) -> Result<Positions> {
     let (sender, result) = oneshot::channel();
     // A third of the commits complete a group, because others are waiting for their proposals.
     let concurrent = two_phase.attempts.pending() * 2 / 3;
-    let action = two_phase.positions.lock().join((gid.to_string(), sender), concurrent);
-    // The query has its own task, so that the failure of one coordinator does not cancel it.
-    let recent = two_phase.recent.clone();
-    match action {
-        Action::Complete(readers) => {
-            two_phase.spawn(async move { respond(&recent.node, readers).await });
-        }
-        Action::Wait => {}
-        Action::StartTimer(number) => {
-            let delay = Duration::from_micros(two_phase.rotation.lock().usual_us() / 2);
-            let group = two_phase.positions.clone();
-            two_phase.spawn(async move {
-                tokio::time::sleep(delay.min(DELAY_MAX)).await;
-                let readers = group.lock().close(number);
-                if !readers.is_empty() {
-                    respond(&recent.node, readers).await;
-                }
-            });
-        }
-    }
+    let delay = Duration::from_micros(two_phase.rotation.lock().usual_us() / 2).min(DELAY_MAX);
+    let (reader, owner) = ((gid.to_string(), sender), two_phase.clone());
+    submit(two_phase, &two_phase.positions, reader, concurrent, delay, move |readers| {
+        // The query has its own task, so that the failure of one coordinator does not cancel it.
+        let recent = owner.recent.clone();
+        owner.spawn(async move { respond(&recent.node, readers).await });
+    });
     result.await.context("the agent is stopping")?
 }
 
