@@ -167,7 +167,7 @@ impl Link {
             return;
         }
         let (link, shared) = (self.clone(), shared.clone());
-        tokio::spawn(async move {
+        shared.main_runtime.clone().spawn(async move {
             let hello = shared.hello(hello::CALLS);
             let dialled = tokio::select! {
                 dialled = dial::dial(&shared, link.node, &link.address, &hello) => {

@@ -210,6 +210,8 @@ struct Shared {
     metrics: metrics::Metrics,
     levels: Mutex<Levels>,
     local_address: SocketAddr,
+    /// Runs the main connections, whichever runtime makes the first call.
+    main_runtime: tokio::runtime::Handle,
     data_runtime: OnceLock<tokio::runtime::Handle>,
     /// Ends every connection.
     closed: CancellationToken,
@@ -294,6 +296,7 @@ pub fn new(
         levels: Mutex::default(),
         metrics: metrics::Metrics::new(&mut registry),
         local_address,
+        main_runtime: tokio::runtime::Handle::try_current()?,
         data_runtime: OnceLock::new(),
         closed: CancellationToken::new(),
     });
