@@ -240,7 +240,11 @@ async fn additional_databases_have_objects_activity_and_empty_unlogged_tables() 
     })
     .await;
     two.sql("insert into cart values (1)").await;
+    two.in_database("model").sql("insert into cart values (1)").await;
+    two.in_database("synapsedb").sql("alter database shop allow_connections false").await;
     make_primary(&cluster, 2).await;
+    endpoint.sql("alter database shop allow_connections true").await;
+    assert_eq!(endpoint.in_database("model").value("select count(*) from cart").await, "0");
     let shop = endpoint.in_database("shop");
     assert_eq!(shop.value("select count(*) from cart").await, "0");
     assert_eq!(
