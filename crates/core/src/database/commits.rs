@@ -103,6 +103,11 @@ impl CommitLedger {
         self.pending.iter().any(|commit| commit.database == database)
     }
 
+    /// The pending commit that delays all others.
+    pub fn oldest_pending(&self) -> Option<CommitRecord> {
+        self.pending.iter().min_by_key(|commit| commit.lsn).copied()
+    }
+
     /// Whether no commit is pending.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()

@@ -2,7 +2,9 @@
 //! main database.
 
 use std::process::Command;
+use std::time::Instant;
 
+use futures_util::future::try_join_all;
 use synapsedb_dev::client::Server;
 use synapsedb_dev::postgres::{Postgres, programs};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
@@ -349,14 +351,14 @@ async fn suspended_database_keeps_quorum_commits_and_survives_failover() {
     })
     .await;
     other.sql("alter database idle allow_connections false").await;
-    let session = first.server().in_database("idle").session().await;
-    let commit = tokio::spawn(async move {
-        session.rows("set synchronous_commit = on; insert into item default values").await
-    });
-    let waits = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and now() - query_start > '3 s'";
-    eventually("the commit waits", NOTICED, async || agent.shows(waits, &["1"]).await).await;
-    other.sql("alter database idle allow_connections true").await;
-    commit.await.unwrap().unwrap();
+    let insert = "set synchronous_commit = on; insert into item default values";
+    let direct = first.server().in_database("idle");
+    tokio::time::timeout(NOTICED, direct.sql(insert)).await.unwrap();
+    // Only a commit that has waited makes the agent reset the setting.
+    assert_eq!(
+        other.value("select datallowconn from pg_database where datname = 'idle'").await,
+        "t"
+    );
     cluster.start().await;
     await_state(first, "idle", "suspended").await;
     psql(&first.server().in_database("idle"), "alter table item add price int");
@@ -501,7 +503,19 @@ async fn active_databases_stay_within_their_share_of_connections() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the whole machine for several minutes"]
 async fn default_settings_allow_100_databases_of_which_25_are_active() {
-    fill_with_tenants(&failover::cluster(|_| {}).await, 100, 25).await;
+    let cluster = failover::cluster(|_| {}).await;
+    fill_with_tenants(&cluster, 100, 25).await;
+    let (write, killed) = (router(&cluster, 2), Instant::now());
+    cluster.node(1).kill_agent();
+    eventually("node 1 is replaced", NOTICED, async || {
+        write.shows("select node <> 1 from synapsedb.node", &["t"]).await
+    })
+    .await;
+    println!("the failover took {:.1?}", killed.elapsed());
+    for name in ["tenant_0", "tenant_99"] {
+        psql(&write.in_database(name), "insert into t values (2)");
+        assert_eq!(write.in_database(name).rows("table t order by 1").await, ["1", "2"]);
+    }
 }
 
 /// Creates `count` databases, and writes to `active_max` of them concurrently.
@@ -510,8 +524,15 @@ async fn fill_with_tenants(cluster: &Cluster, count: usize, active_max: usize) {
     let names: Vec<_> = (0..count).map(|number| format!("tenant_{number}")).collect();
     let (idle, active) = names.split_at(count - active_max);
     let mut writers = Vec::new();
+    let epoch = async || {
+        first.http(HttpPort::Raft, "/raft/status").await["state"]["epoch"].as_u64().unwrap()
+    };
+    let first_epoch = epoch().await;
     for name in &names {
+        let started = Instant::now();
         psql(&write, &format!("create database {name}"));
+        println!("{name} was created in {:.1?}", started.elapsed());
+        assert_eq!(epoch().await, first_epoch);
         psql(&write.in_database(name), "create table t (n int primary key)");
         if active.contains(name) {
             let session = write.in_database(name).session().await;
@@ -534,27 +555,33 @@ async fn fill_with_tenants(cluster: &Cluster, count: usize, active_max: usize) {
         "{error}"
     );
     psql(&write, "create table unaffected as select 1");
-    for session in writers {
-        session.rows("commit").await.unwrap();
-    }
+    try_join_all(writers.iter().map(|session| session.rows("commit"))).await.unwrap();
+    drop(writers);
     psql(&write.in_database(&idle[0]), "insert into t values (1)");
     for name in active.iter().chain(&idle[..1]) {
         all_show(cluster, name, "table t", &["1"]).await;
     }
-    assert_eq!(write.value("show port").await, first.server().value("show port").await);
+    assert_eq!(epoch().await, first_epoch);
 }
 
 async fn suspended_slot_follows_the_wal(node: &Node) {
     await_state(node, "idle", "suspended").await;
     let agent = node.agent_server();
-    let before = agent.value("select pg_current_wal_lsn() + 16 * 1024 * 1024").await;
-    for _ in 0..6 {
-        agent.sql("select pg_logical_emit_message(false, 'test', ''), pg_switch_wal()").await;
+    // An open write transaction blocks the creation of slots, and holds back only their restart position.
+    for (sql, position) in
+        [("select", "restart_lsn"), ("begin; select txid_current()", "confirmed_flush_lsn")]
+    {
+        let session = agent.session().await;
+        session.rows(sql).await.unwrap();
+        let before = agent.value("select pg_current_wal_lsn() + 16 * 1024 * 1024").await;
+        for _ in 0..6 {
+            agent.sql("select pg_logical_emit_message(false, 'test', ''), pg_switch_wal()").await;
+        }
+        let moved = format!(
+            "select {position} > '{before}' from pg_replication_slots where database = 'idle'"
+        );
+        eventually("the slot has moved", NOTICED, async || agent.shows(&moved, &["t"]).await).await;
     }
-    let moved = format!(
-        "select restart_lsn > '{before}' from pg_replication_slots where database = 'idle'"
-    );
-    eventually("the slot has moved", NOTICED, async || agent.shows(&moved, &["t"]).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

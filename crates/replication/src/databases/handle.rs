@@ -95,7 +95,7 @@ impl Handle {
 
     /// Has the running nodes reset `ALLOW_CONNECTIONS false` for the active databases. Failures are only logged.
     pub async fn allow_connections(&self) {
-        reopening::reopen_everywhere(&self.0).await;
+        reopening::reopen_everywhere(&self.0, None).await;
     }
 
     /// Verifies that no database contains orphans of this node's earlier terms.

@@ -85,6 +85,7 @@ async fn run(manager: Arc<Manager>, stop: Shutdown) -> Result<()> {
     tokio::select! {
         () = stop.cancelled() => {}
         result = task::run(&manager) => result?,
+        () = reopening::run(&manager) => {}
         () = reports::run(&manager) => {}
         () = wal_watch::run(&manager) => {}
     }

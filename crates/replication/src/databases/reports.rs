@@ -177,10 +177,13 @@ fn evaluate(
 fn own_report(manager: &Manager) -> NodeReport {
     let configured = Duration::from_millis(manager.node().config.database_idle_ms);
     let idle = if manager.is_crowded() { IDLE_MIN } else { configured.max(IDLE_MIN) };
+    // Under load, the surveys that notice an open write transaction can be more than `idle` apart.
+    let (survey, is_up) = (manager.last_survey(), manager.node().is_up(manager.here()));
     let report = |id| {
         let entry = manager.entry(id);
         let instance = entry.instance().filter(|instance| instance.node().activity.is_publishing());
         let has_work = instance.as_ref().is_some_and(|instance| has_work(&entry, instance))
+            || is_up && survey.get(id).is_some_and(|found| found.is_written)
             || manager.is_recovering(id);
         let awaits_archiver = instance
             .as_ref()

@@ -10,6 +10,7 @@ use synapsedb_cluster::component::Components;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
+use synapsedb_core::database::DatabaseId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client;
 use synapsedb_replica::config::Config;
@@ -140,14 +141,19 @@ pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Obser
     let next = format!("{slot}_next");
     if !found.has_next_slot {
         let create = "select lsn::text from pg_create_logical_replication_slot($1, 'pgoutput')";
-        let start: Lsn = match client.query_one(create, &[&next]).await {
-            // A long transaction delays the creation, and would keep any slot from advancing.
-            Err(error) if error.code().is_some_and(|code| code.code() == "57014") => return Ok(()),
-            row => row?.get::<_, &str>(0).parse()?,
+        let row = match client.query_one(create, &[&next]).await {
+            // Overlapping write transactions can delay every creation, while the main database's slot advances.
+            Err(error) if error.code().is_some_and(|code| code.code() == "57014") => {
+                let copy = "select lsn::text from pg_copy_logical_replication_slot($1, $2)";
+                client.query_one(copy, &[&manager.slot(DatabaseId::MAIN), &next]).await?
+            }
+            row => row?,
         };
+        let start: Lsn = row.get::<_, &str>(0).parse()?;
         manager.scan_wal().await?;
-        if !manager.has_unread_commits(found) {
-            let mut spool = manager.own_spool(entry.id)?;
+        let mut spool = manager.own_spool(entry.id)?;
+        let is_later = Some(start) > found.confirmed && start >= spool.tail().end_lsn;
+        if is_later && !manager.has_unread_commits(found) {
             spool.checkpoint(start, &spool.tail().vector)?;
             spool.sync().await?;
             client.query(DROP_SLOT, &[&slot]).await?;

@@ -75,6 +75,9 @@ pub(super) async fn run(manager: &Arc<Manager>) -> Result<()> {
             // The next decision about this database uses a survey that starts after the operation.
             Some(entry) = reconciler.operations.join_next() => entry?.state.lock().is_changing = false,
         }
+        while let Some(entry) = reconciler.operations.try_join_next() {
+            entry?.state.lock().is_changing = false;
+        }
     }
     Ok(())
 }
