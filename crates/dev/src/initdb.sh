@@ -41,7 +41,12 @@ if [ -f "$verifier" ]; then password=$verifier; fi
 setting='dynamic_shared_memory_type = mmap'
 script=${0%/*}/template.sql
 [ -f "$script" ] || script=/dev/null
-key=$({ "$real" --version && printf '%s\n' "$@" "${node##*/}" "$setting" && cat "$password" "$script"; } | sha256sum)
+key=$({
+    "$real" --version
+    # The results of the script depend on the available extensions.
+    printf '%s\n' "$@" "${node##*/}" "$setting" "$("${real%/*}/pg_config" --sharedir)"/extension/*.control
+    cat "$password" "$script"
+} | sha256sum)
 # The path must be short enough for a socket.
 template=$templates/$(printf %.20s "$key")
 
