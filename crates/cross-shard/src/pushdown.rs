@@ -117,7 +117,7 @@ impl Splitter<'_> {
         ]
         .concat();
         let parts = self.parts.take();
-        let mut branch = self.source(&parts)?;
+        let mut branch = self.source(select, &parts)?;
         if parts.iter().any(|part| part.is_aggregate)
             || !lacks(select, &["group_clause", "having_clause"])
         {
@@ -164,12 +164,18 @@ impl Splitter<'_> {
     }
 
     /// The branch up to its WHERE clause.
-    fn source(&self, parts: &[Part]) -> Option<String> {
+    fn source(&self, select: &Value, parts: &[Part]) -> Option<String> {
         let conditions = self.scope.conditions.iter().map(|condition| {
             expression::print(condition.node, &|node| {
                 self.scope.column(node, condition.visible.clone()).map(column_sql)
             })
         });
+        let mut conditions = conditions.collect::<Option<Vec<_>>>()?;
+        if !lacks(select, &["group_clause"]) {
+            // As in PostgreSQL, conditions without aggregates exclude rows before an aggregate can fail on them.
+            let having = tree::conjuncts(&select["having_clause"]);
+            conditions.extend(having.into_iter().filter_map(|node| self.branch_sql(node)));
+        }
         Some(
             [
                 clause(
@@ -182,7 +188,7 @@ impl Splitter<'_> {
                     self.scope.all().map(|place| format!("synapsedb_{}", place + 1)),
                     ", ",
                 ),
-                clause("where", conditions.collect::<Option<Vec<_>>>()?, " and "),
+                clause("where", conditions, " and "),
             ]
             .concat(),
         )

@@ -116,7 +116,11 @@ impl<'a> Execution<'a> {
                 ),
             };
         }
-        sql
+        let locking = &self.analysis.references.locking;
+        match !sql.is_empty() && locking.iter().any(|clause| clause.ends_with("nowait")) {
+            true => without_waiting(&sql),
+            false => sql,
+        }
     }
 
     /// Rewrites the statement or one of its views.
@@ -314,6 +318,15 @@ impl<'a> Execution<'a> {
             self.analysis.keys(reference, self.parameters)?.iter().map(literal).collect();
         Some((&table.key, values?.join(", ")))
     }
+}
+
+/// The insertion of a copy waits for another transaction's copy of the row. A timeout has the SQLSTATE of NOWAIT.
+fn without_waiting(borrowing: &str) -> String {
+    format!(
+        ", pg_catalog.set_config('synapsedb.saved_lock_timeout', pg_catalog.current_setting('lock_timeout'), true), \
+         pg_catalog.set_config('lock_timeout', '100ms', true){borrowing}, \
+         pg_catalog.set_config('lock_timeout', pg_catalog.current_setting('synapsedb.saved_lock_timeout'), true)"
+    )
 }
 
 fn renumber<const N: usize>(all: [String; N], used: &mut Vec<usize>) -> [String; N] {

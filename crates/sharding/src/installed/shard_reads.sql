@@ -256,7 +256,9 @@ $literal$;
 create or replace function synapsedb.cast_like(value anycompatible, example anyelement) returns anyelement language plpgsql stable
 set array_nulls = on set xmloption = content as $cast$
 begin
-    return value;
+    -- Unlike RETURN, an assignment also converts text to a composite type.
+    example := value;
+    return example;
 end
 $cast$;
 

@@ -138,6 +138,15 @@ begin
     if not (session_user = current_user and starts_with(current_setting('application_name'), 'synapsedb '))
         and current_setting('synapsedb.is_internal_write', true) is distinct from 'on'
     then
+        if current_setting('synapsedb.endpoint', true) = 'on' then
+            perform from synapsedb.placement where relation = tg_relid;
+            if found then
+                raise exception 'cannot write partially stored table % while session_replication_role is replica', tg_relid::regclass
+                    using errcode = 'feature_not_supported',
+                        detail = 'That role disables the triggers that place its rows. No rows were changed.',
+                        hint = 'Reset session_replication_role. Use deferrable foreign keys or DISABLE TRIGGER USER instead.';
+            end if;
+        end if;
         perform synapsedb.end_read_leases();
     end if;
     return null;

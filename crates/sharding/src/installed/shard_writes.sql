@@ -368,11 +368,15 @@ end
 $conflicts$;
 
 -- What borrow_first() needs of tables that its caller cannot read.
-create or replace function synapsedb.candidate_sql(target regclass, out name text, out shard text, out key_text text, out stored bigint)
+drop function if exists synapsedb.candidate_sql(regclass);
+create function synapsedb.candidate_sql(target regclass, out name text, out shard text, out key_text text, out stored bigint,
+    out has_copies boolean)
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $sql$
 begin
     select target::text, s.shard, s.key_text, synapsedb.complete_shards(target) into name, shard, key_text, stored
     from synapsedb.row_sql(target, 't') s;
+    has_copies := exists (select from synapsedb.borrowed_row b
+        where (xid, relation) = (pg_current_xact_id_if_assigned(), target) and b.shard is not null and not is_written);
 end
 $sql$;
 
@@ -392,6 +396,13 @@ declare
     listed bigint;
     taken bigint;
 begin
+    if s.has_copies then
+        -- The query also sees the copies of earlier statements. Borrowing them again fails if they are out of date.
+        execute format('with synapsedb_1 as not materialized (select %s as key from %s t where %s and 1::bigint << %s & ~$1 <> 0) '
+            'select array_agg(key) from synapsedb_1', s.key_text, name, condition, s.shard) into chosen using s.stored;
+        perform synapsedb.borrow(target, shards, synapsedb.has_keys(target, chosen) || ' and ' || condition, current_setting('search_path'))
+        where chosen is not null;
+    end if;
     while wanted > 0 loop
         select '{}', 0, wanted + cardinality(seen) * 2 + skips::integer * 4 into chosen, missing, listed;
         for candidate in execute format('select %s as key, 1::bigint << %s & ~$5 as missing '

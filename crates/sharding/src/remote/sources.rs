@@ -27,6 +27,8 @@ use crate::{catalog, catch_up};
 
 /// How long one response lasts. A backend cannot be canceled during a call of `dblink`.
 const RESPONSE_MAX: Duration = Duration::from_millis(300);
+/// Snapshots are taken again if the owners changed meanwhile, because a new owner may not have held its commits.
+const SNAPSHOT_ATTEMPTS_MAX: usize = 20;
 
 pub(super) struct Sources {
     pool: Arc<Pool>,
@@ -47,10 +49,17 @@ impl Sources {
         let (links, holding, running) = Default::default();
         let mut this =
             Self { pool, request, links, holding, snapshots: None, running, reader: None };
-        if let Some(shards) = this.request.snapshot {
-            this.take_snapshots(shards).await?;
+        let Some(shards) = this.request.snapshot else { return Ok(this) };
+        for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+            let version = this.pool.agent.state().shards.version;
+            let snapshots = this.take_snapshots(shards).await?;
+            if this.pool.agent.state().shards.version == version {
+                this.snapshots = Some(Ok(snapshots));
+                return Ok(this);
+            }
+            this.close().await;
         }
-        Ok(this)
+        Err(Failure::transient("their owners keep changing"))
     }
 
     /// A node's response proves that it has held its commits until now.
@@ -107,8 +116,11 @@ impl Sources {
         Ok(())
     }
 
-    pub(super) async fn close(self) {
-        join_all(self.links.into_values().map(|link| self.pool.give_back(link))).await;
+    /// Ends the sessions, and with them their snapshots and holds.
+    pub(super) async fn close(&mut self) {
+        self.holding.clear();
+        let links = std::mem::take(&mut self.links);
+        join_all(links.into_values().map(|link| self.pool.give_back(link))).await;
     }
 
     async fn start(&mut self, branch: &str, shards: ShardSet) -> Result<(), Failure> {
@@ -124,7 +136,7 @@ impl Sources {
         Ok(())
     }
 
-    async fn take_snapshots(&mut self, shards: ShardSet) -> Result<(), Failure> {
+    async fn take_snapshots(&mut self, shards: ShardSet) -> Result<Assignment, Failure> {
         let (agent, sources) = (self.pool.agent.clone(), self.choose(shards).await?);
         let state = agent.state();
         let readers: BTreeSet<_> = sources.keys().copied().chain([agent.node]).collect();
@@ -139,11 +151,7 @@ impl Sources {
             self.hold_commits(writers).await?;
             self.call_all(&readers, &Command::Snapshot).await?;
         }
-        if agent.state().shards.version != state.shards.version {
-            return Err(Failure::transient("their owners have changed"));
-        }
-        self.snapshots = Some(Ok(sources));
-        Ok(())
+        Ok(sources)
     }
 
     /// Returns false, and holds nothing, if another reader has paused one of the nodes.

@@ -34,6 +34,7 @@ pub(crate) struct Remote {
     /// The tickets of statements, and whether each must outlast its request.
     pub(super) statements: Vec<(Box<dyn Ticket>, bool)>,
     pub(super) has_snapshot: bool,
+    /// It may have written or truncated shards that its node lacks.
     pub(super) has_borrowed: bool,
     /// See [`synapsedb_cross_shard::Needs::upserts`].
     pub(super) upserts: std::collections::BTreeSet<String>,

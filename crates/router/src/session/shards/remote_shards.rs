@@ -262,6 +262,7 @@ impl Forwarder<'_, '_> {
             let texts = &all[..=number];
             statements.push(self.analyze(schema, stored, text, texts, parameters, is_complete)?);
         }
+        self.shards.transaction.remote.has_borrowed |= all.iter().any(|it| verb(it) == "truncate");
         let Some(first) = statements.first() else { return Ok(()) };
         let mut permit = Permit::default();
         let writes = statements.iter().any(|statement| !statement.needs.written.is_empty());

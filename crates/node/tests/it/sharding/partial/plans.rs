@@ -35,9 +35,19 @@ async fn statements_fetch_only_planned_rows_at_any_table_size() {
     assert_eq!(fetched_rows(&session, &script).await, small);
     assert!(small.iter().all(|(_, rows)| (1..30).contains(rows)), "{small:#?}");
 
+    let composites = retry(&session, "select price from visible order by id limit 2").await;
+    assert_eq!(composites, ["(EUR,1)", "(EUR,2)"]);
+    let having = "select sum(6 / (id % 2)) from job group by id % 2 having id % 2 > 0";
+    assert_eq!(retry(&session, having).await, ["3000"]);
+    let join = "select count(*) from job j join visible v on v.id = j.id";
+    let truncated = attempt(&session, &[BEGIN, "truncate visible", join, "rollback"]).await;
+    assert_eq!(truncated.unwrap(), ["0"]);
+
     the_limit_rejects_large_fetches(&session).await;
     workers_take_different_jobs([&session, &other], &ids).await;
+    nowait_fails_on_a_locked_copy(&session, &other, &ids[0]).await;
     copies_do_not_hide_later_commits(&session, &other, &ids[0]).await;
+    a_limit_selects_no_outdated_copy(&session, &other, &ids[0]).await;
     copies_do_not_hide_later_deletes(&session, &other, &ids[0]).await;
     an_upsert_reports_the_violation_of_another_index(&session, &tenants[0]).await;
     cached_plans_do_not_bypass_the_guard(&session).await;
@@ -110,11 +120,31 @@ async fn workers_take_different_jobs(workers: [&Session; 2], ids: &[String]) {
     assert_eq!(retry(workers[0], pop).await, ids[2..3]);
 }
 
+async fn nowait_fails_on_a_locked_copy(holder: &Session, other: &Session, id: &str) {
+    let lock = format!("select id from job where id + 0 = {id} for update nowait");
+    let requests = [BEGIN, "set local lock_timeout = '1min'", &lock, "show lock_timeout"];
+    assert_eq!(attempt(holder, &requests).await.unwrap().last().unwrap(), "1min");
+    attempt(other, &[BEGIN, "set local statement_timeout = '30s'"]).await.unwrap();
+    assert_eq!(run(other, &lock).await.unwrap_err().0, "55P03");
+    for session in [holder, other] {
+        run(session, "rollback").await.unwrap();
+    }
+}
+
 async fn copies_do_not_hide_later_commits(borrower: &Session, writer: &Session, id: &str) {
     attempt(borrower, &[BEGIN, "delete from job where id < 50 and random() > 1"]).await.unwrap();
     retry(writer, &format!("update job set state = 7 where id = {id}")).await;
     assert_eq!(run(borrower, "select count(*), sum(state) from job").await.unwrap(), ["1000|7"]);
     assert_eq!(run(borrower, "delete from job where state = 7").await.unwrap_err().0, "40001");
+    retry(borrower, "rollback").await;
+}
+
+async fn a_limit_selects_no_outdated_copy(borrower: &Session, writer: &Session, id: &str) {
+    let first = "select id from job where state = 7 order by id limit 1 for update";
+    attempt(borrower, &[BEGIN, first]).await.unwrap();
+    assert_eq!(run(borrower, first).await.unwrap(), [id]);
+    retry(writer, &format!("update job set state = 8 where id = {id}")).await;
+    assert_eq!(run(borrower, first).await.unwrap_err().0, "40001");
     retry(borrower, "rollback").await;
 }
 

@@ -3,9 +3,11 @@
 use rand::prelude::*;
 use synapsedb_dev::Cluster;
 use synapsedb_dev::client::Session;
+use tokio::task::JoinSet;
 
 use super::{assert_stored, await_owners, await_placement, compare, distribute, entries};
-use crate::sharding::retry;
+use crate::sharding::faults::command;
+use crate::sharding::{Sharded, retry};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_give_the_results_of_one_server_during_a_move_and_while_a_node_is_down() {
@@ -43,6 +45,33 @@ async fn queries_give_the_results_of_one_server_during_a_move_and_while_a_node_i
     lost.kill_postgres();
     await_owners(&cluster, 5).await;
     round(&cluster.write_endpoint().session().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_need_no_retry_while_the_owners_change() {
+    let setup = "create table t (k int primary key); insert into t select generate_series(1, 199);
+        select synapsedb.distribute('t', 'k')";
+    let sharded = Sharded::start(setup).await;
+    let cluster = &sharded.cluster;
+    distribute(cluster, &[("t", "k")], 2).await;
+    await_owners(cluster, 3).await;
+    let replicas = "select unnest(replicas) from synapsedb.shards where shard = 0";
+    let replicas = retry(&sharded.session().await, replicas).await;
+    let (moving, moved) = tokio::sync::watch::channel(());
+    let mut readers = JoinSet::new();
+    for session in [sharded.session().await, cluster.read_endpoint().session().await] {
+        let moving = moving.clone();
+        readers.spawn(async move {
+            while !moving.is_closed() {
+                assert_eq!(session.rows("select count(*) from t").await.unwrap(), ["199"]);
+            }
+        });
+    }
+    for node in replicas.iter().cycle().take(8) {
+        command(cluster, &["shards", "move", "0", "--to", node]).await;
+    }
+    drop(moved);
+    readers.join_all().await;
 }
 
 async fn nearest_neighbors(cluster: &Cluster, plain: &Session) {

@@ -67,6 +67,7 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
     let created = run("pg_recvlogical", &admin, &["--create-slot", "--slot=changes"]);
     assert!(format!("{created:?}").contains("logical decoding is not supported"), "{created:?}");
     assert_stored(cluster, "account", 2).await;
+    the_replica_role_only_reads(&admin.session().await).await;
     privileges(&session, &admin.session().await).await;
 
     let back = "select synapsedb.distribute('account', 'k', null), synapsedb.distribute('entry', 'k', null),
@@ -111,6 +112,21 @@ async fn temporal_keys_and_unenforced_foreign_keys_work_on_postgresql_18() {
     )
     .await;
     assert_stored(&cluster, "booking", 2).await;
+}
+
+async fn the_replica_role_only_reads(admin: &Session) {
+    let count = "select count(*) from public.account";
+    let before = retry(admin, count).await;
+    retry(admin, "set session_replication_role = replica").await;
+    for sql in [
+        "insert into public.account (k) select generate_series(9001, 9030)",
+        "update public.account set v = 0",
+        "delete from public.account",
+        "truncate public.account cascade",
+    ] {
+        assert_refused(admin, sql, "while session_replication_role is replica").await;
+    }
+    assert_eq!(retry(admin, count).await, before);
 }
 
 async fn privileges(session: &Session, admin: &Session) {
