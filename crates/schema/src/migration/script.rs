@@ -16,8 +16,8 @@ const MARKERS: [(&str, &str); 3] = [
     ("migrate:up", "migrate:down"),
     ("+migrate up", "+migrate down"),
 ];
-/// The complete comments with which tern, Play and MyBatis begin the part that undoes a migration.
-const DOWN_COMMENTS: [&str; 3] = ["-- create above / drop below ----", "!downs", "//@undo"];
+/// The complete comments with which tern, Play and MyBatis begin the part that undoes a migration, without dashes.
+const DOWN_COMMENTS: [&str; 3] = ["create above / drop below", "!downs", "//@undo"];
 const NAME_BYTES_MAX: usize = 255;
 
 /// A parsed migration file.
@@ -154,8 +154,12 @@ impl Script {
                 self.statements[index + 1..].iter().any(|later| {
                     let is_copied =
                         later.copy_data.as_ref().is_some_and(|data| data.contains(label));
+                    let arrays = later.text.split('\'').filter(|text| text.starts_with('{'));
+                    let is_element = arrays
+                        .flat_map(|text| text.split(['{', ',', '}']))
+                        .any(|text| text.trim_matches([' ', '"']) == label);
                     !matches!(later.kind, Kind::NewEnumValue(_))
-                        && (is_copied || later.text.contains(&literal))
+                        && (is_copied || is_element || later.text.contains(&literal))
                 })
             }
             _ => false,
@@ -199,7 +203,7 @@ fn up_sections(sql: &str) -> String {
         // The headings of node-pg-migrate count only as a pair, because either could be an ordinary comment.
         has_heading |= comment == "up migration";
         is_down |= MARKERS.iter().any(|(_, down)| comment.starts_with(down))
-            || DOWN_COMMENTS.contains(&comment)
+            || DOWN_COMMENTS.contains(&comment.trim_matches(['-', '#', ' ']))
             || has_heading && comment == "down migration";
         is_down &= !MARKERS.iter().any(|(up, _)| comment.starts_with(up));
         text.push_str(if is_down { "\n" } else { line });
@@ -268,6 +272,16 @@ mod tests {
             ("drop index concurrently i", 1, "Transaction 1..1 1"),
             (enumeration, 0, "Transaction 0..2 2"),
             (&format!("{enumeration}; select 'y'::e"), 0, "Transaction 0..2 2, Transaction 2..3 3"),
+            (
+                &format!("{enumeration}; select '{{a,y}}'::e[]"),
+                0,
+                "Transaction 0..2 2, Transaction 2..3 3",
+            ),
+            (
+                "-- --- !Ups\ncreate table t ();\n-- --- !Downs\ndrop table t;",
+                0,
+                "Transaction 0..1 1",
+            ),
             (
                 "-- +goose Up\ncreate table t ();\n-- +goose Down\ndrop table t;",
                 0,

@@ -7,6 +7,8 @@ use synapsedb_schema::migration::File;
 
 /// The names that Prisma and Diesel give to the file in each migration's own directory.
 const GENERIC_NAMES: [&str; 2] = ["migration.sql", "up.sql"];
+/// Subdirectories with these names contain the files that undo migrations.
+const UNDO_DIRECTORIES: [&str; 4] = ["down", "revert", "rollback", "undo"];
 /// Ends the search in a loop of symbolic links.
 const DEPTH_MAX: usize = 16;
 
@@ -55,7 +57,7 @@ fn search(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<()
     for entry in std::fs::read_dir(directory).with_context(context)? {
         let path = entry.with_context(context)?.path();
         let name = file_name(&path);
-        if name.starts_with('.') {
+        if name.starts_with('.') || UNDO_DIRECTORIES.contains(&name.to_ascii_lowercase().as_str()) {
             continue;
         } else if path.is_dir() {
             search(&path, depth + 1, found)?;
@@ -166,6 +168,18 @@ mod tests {
             assert!(!is_migration(undo), "{undo}");
         }
         assert!(is_migration("Users.SQL"));
+    }
+
+    #[test]
+    fn directories_of_undo_files_are_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["up", "down", "Rollback"] {
+            let directory = root.path().join(name);
+            std::fs::create_dir(&directory).unwrap();
+            std::fs::write(directory.join("1_orders.sql"), name).unwrap();
+        }
+        let texts: Vec<_> = read(root.path()).unwrap().into_iter().map(|file| file.sql).collect();
+        assert_eq!(texts, ["up"]);
     }
 
     #[test]
