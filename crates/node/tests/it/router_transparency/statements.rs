@@ -139,6 +139,7 @@ async fn sql_executes_what_the_protocol_has_prepared() {
             q("execute q").shows(&["D by protocol"]),
             q("begin; Execute q; commit").shows(&["D by protocol"]),
             q("explain (costs off) execute Q").shows(&["D Result"]),
+            q("/* tag */ explain (costs off) execute Q").shows(&["D Result"]),
             q("execute \"Sum\" (40, 2)").shows(&["D 42"]),
             q("create table made as execute q").shows(&["C SELECT 1"]),
             q("execute sum (40, 2)"),

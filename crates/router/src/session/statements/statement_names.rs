@@ -14,8 +14,9 @@ use crate::wire::messages::put_message;
 impl Forwarder<'_, '_> {
     /// The references of a query string to prepared statements, unless none of them can concern a Parse.
     pub(crate) fn references(&self, text: &[u8], seen: Flags) -> Vec<Reference> {
-        // EXPLAIN EXECUTE does not write.
-        let explains = || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E'));
+        // EXPLAIN EXECUTE does not write, and can follow a comment.
+        let explains =
+            || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E' | b'/' | b'-'));
         let may_refer = seen.has(Flags::MAY_HOLD.with(Flags::MAY_RELEASE))
             || !self.statements.named.is_empty()
                 && (seen.has(Flags::WRITES) || explains())
