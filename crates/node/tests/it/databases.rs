@@ -173,6 +173,22 @@ async fn provisioning_scripts_work_as_on_one_server() {
     long_names_are_truncated(&cluster).await;
     template_without_connections_is_copied_repeatedly(&cluster).await;
     session_copies_its_own_database(&cluster).await;
+    initial_copy_keeps_operators_and_column_order(&cluster).await;
+}
+
+async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
+    // The unlogged table prevents a clone.
+    let schema = "create unlogged table cache (k text); create extension citext;
+        create table base (id int primary key);
+        create table derived (email citext, primary key (id)) inherits (base);
+        alter table base add tenant text; insert into derived values (1, 'Ann', 'acme');
+        create view invited as select derived.* from derived join (select 'ann'::citext as email) i using (email)";
+    let write = router(cluster, 1);
+    psql(&write.in_database("original"), schema);
+    psql(&write, "create database dumped template original");
+    for sql in ["table derived", "table invited"] {
+        assert_rows(cluster, "dumped", sql, &["1|Ann|acme"]).await;
+    }
 }
 
 /// Unlike [`all_show`], does not wait.

@@ -48,6 +48,48 @@ begin
 end
 $begin$;
 
+-- pg_dump cannot qualify the equality operator of JOIN USING, NULLIF, IS DISTINCT FROM and CASE. Without its extension's schema,
+-- citext values would be compared as text.
+create or replace function synapsedb.copy_search_path(tag text, statement text) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $path$
+declare
+    schemas text;
+begin
+    if statement ~ 'JOIN .* USING [(]|NULLIF[(]|IS DISTINCT FROM|CASE ' then
+        select string_agg(distinct oprnamespace::regnamespace::text, ', ') into schemas
+        from pg_operator o join pg_depend on (classid, objid, deptype) = (o.tableoid, o.oid, 'e') where oprname = '=';
+    end if;
+    return concat_ws(', ', 'pg_catalog', schemas, case when tag ~ 'INDEX$' then 'public' end, 'pg_temp');
+end
+$path$;
+
+-- INHERITS puts the columns of the parents first, even those that were added later. If that would change the order in the table
+-- that `statement` creates, returns the statements that create it with a temporary first parent, which has the original order.
+create or replace function synapsedb.with_column_order(statement text) returns table (tag text, query text) language plpgsql stable
+set search_path = pg_catalog, pg_temp as $order$
+declare
+    child constant regclass := to_regclass(substring(statement from E'^CREATE (?:UNLOGGED )?TABLE ([^\n]*) [(]\n'));
+    parents constant oid[] := array(select inhparent from pg_inherits where inhrelid = child order by inhseqno) || child::oid;
+    model constant text := (select format('%s.synapsedb_column_order', relnamespace::regnamespace) from pg_class where oid = child);
+    columns text;
+begin
+    select string_agg(concat(quote_ident(attname), ' ', format_type(atttypid, atttypmod),
+        ' collate ' || nullif(attcollation, 0)::regcollation::text), ', ' order by attnum)
+    into columns from pg_attribute a, lateral (
+        select min(array[array_position(parents, p.attrelid), p.attnum]) as place,
+            bool_and(p.attgenerated = '' and p.attstorage = typstorage) as can_merge
+        from pg_attribute p join pg_type t on t.oid = p.atttypid where p.attrelid = any (parents) and p.attname = a.attname) inherited
+    where attrelid = child and attnum > 0 and not attisdropped
+    having array_agg(attnum order by attnum) <> array_agg(attnum order by place) and bool_and(can_merge);
+    if found then
+        return query values ('CREATE TABLE', format('create table %s (%s)', model, columns)),
+            ('CREATE TABLE', replace(statement, E'\nINHERITS (', format(' inherits (%s, ', model))),
+            ('ALTER TABLE', format('alter table %s no inherit %s', child, model)),
+            ('DROP TABLE', 'drop table ' || model);
+    end if;
+end
+$order$;
+
 -- Has the other nodes run a statement of pg_dump as a role. Without a role, it runs as the owner of `extension` or as the agent.
 create or replace function synapsedb.copy_statement(tag text, statement text, role text, extension text, settings jsonb)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $statement$
@@ -56,6 +98,12 @@ declare
     on_database constant text := 'begin execute format(%L, current_database(), %L); end';
     needs_grant boolean;
 begin
+    if tag = 'CREATE TABLE' and strpos(statement, E'\nINHERITS (') > 0 then
+        perform synapsedb.copy_statement(s.tag, s.query, role, extension, settings) from synapsedb.with_column_order(statement) s;
+        if found then
+            return;
+        end if;
+    end if;
     role := coalesce((select pg_get_userbyid(extowner) from pg_extension where extname = extension), role, current_user);
     -- These commands need CREATE on the database, which has its default privileges on the other nodes until the copy ends.
     needs_grant := tag in ('CREATE EXTENSION', 'CREATE PUBLICATION') and exists (select from pg_authid r, pg_database
@@ -65,7 +113,7 @@ begin
             format('do %L', format(on_database, 'grant create on database %I to %I', role)), current_user);
     end if;
     perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true, 'role', role,
-        'search_path', case when tag ~ 'INDEX$' then 'pg_catalog, public, pg_temp' else 'pg_catalog, pg_temp' end,
+        'search_path', synapsedb.copy_search_path(tag, statement),
         'settings', settings || jsonb_build_object('synapsedb.creator', (select node::text from synapsedb.node),
             'synapsedb.ordinary_role', (not pg_has_role(role::name, 10::oid, 'usage'))::text))::text);
     if needs_grant then
@@ -228,5 +276,6 @@ $accept$;
 revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(), synapsedb.contents_digest(text),
     synapsedb.sequence_states(), synapsedb.accept_clone(integer, jsonb) from public;
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
+    synapsedb.copy_search_path(text, text), synapsedb.with_column_order(text),
     synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(), synapsedb.publish_copy_boundary(text, text, text),
     synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
