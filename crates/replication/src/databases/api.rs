@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -17,6 +18,7 @@ use synapsedb_core::state::Level;
 use synapsedb_core::version::VersionVector;
 use utoipa::{OpenApi, ToSchema};
 
+use super::entry::InUse;
 use super::handle::Handle;
 use super::instances::{Manager, WAIT_MAX};
 use super::{admission, commands, steps};
@@ -64,7 +66,7 @@ pub(super) fn routes(manager: Arc<Manager>) -> Router {
         .with_state(manager)
 }
 
-/// The routes of the components that run for a database.
+/// The routes of the components that run for a database. The database stays active until they have responded.
 pub(super) async fn routes_of(handle: Handle, name: String) -> Result<Router> {
     if name == handle.0.node().postgres.local().database {
         return Ok(Router::new());
@@ -72,13 +74,19 @@ pub(super) async fn routes_of(handle: Handle, name: String) -> Result<Router> {
     let database = handle
         .find(&name)
         .with_context(|| format!("database \"{name}\" does not exist or is not replicated"))?;
-    admission::await_ready(&handle.0, &handle.0.entry(database.id())).await;
-    let (instance, _in_use) = handle.0.open(database.id()).await?;
-    Ok(instance
-        .surface
-        .routes
-        .iter()
-        .fold(Router::new(), |all, (_, routes, _)| all.merge(routes.clone())))
+    let entry = handle.0.entry(database.id());
+    entry.note_request();
+    admission::await_ready(&handle.0, &entry).await;
+    let (instance, in_use) = handle.0.open(database.id()).await?;
+    let routes = instance.surface.routes.iter();
+    let router = routes.fold(Router::new(), |all, (_, routes, _)| all.merge(routes.clone()));
+    Ok(router.layer(from_fn_with_state(Arc::new(in_use), keep_active)))
+}
+
+async fn keep_active(State(in_use): State<Arc<InUse>>, request: Request, next: Next) -> Response {
+    let response = next.run(request).await;
+    drop(in_use);
+    response
 }
 
 /// The databases of this node and the state of their replication.

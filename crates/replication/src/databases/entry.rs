@@ -147,6 +147,12 @@ impl Entry {
         (state.used, state.copied) = (None, Some(Instant::now()));
     }
 
+    /// Restores the usual idle time of a template, because an operator's command can consist of several API requests.
+    pub(super) fn note_request(&self) {
+        let mut state = self.state.lock();
+        (state.used, state.copied) = (Some(Instant::now()), None);
+    }
+
     pub(super) fn is_copy_expected(&self) -> bool {
         self.state.lock().copied.is_some_and(|copied| copied.elapsed() < COPY_EXPECTED)
     }
