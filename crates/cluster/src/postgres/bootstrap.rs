@@ -6,6 +6,9 @@ use synapsedb_pg::client::{Client, connect};
 
 use super::Config;
 
+/// The length of a generated password: 192 random bits in hexadecimal.
+const GENERATED_DIGITS: usize = 48;
+
 /// Makes the role and the database on a managed server; what is there is left as it is.
 ///
 /// # Errors
@@ -30,6 +33,28 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
         // Only its owner may add it later, and an ordinary owner may not where the package does not trust it.
         let database = connect(target).await?;
         database.batch_execute(include_str!("add_vector.sql")).await?;
+    }
+    Ok(())
+}
+
+/// Stores the agent's generated password with one SCRAM iteration. Iterations protect only passwords that can be
+/// guessed, and starting the replication of a database takes a dozen logins.
+///
+/// # Errors
+/// The server refuses; the previous verifier then stays valid.
+pub(super) async fn speed_up_logins(target: &synapsedb_pg::Config) -> Result<()> {
+    let is_generated = |password: &&str| {
+        password.len() == GENERATED_DIGITS && password.bytes().all(|byte| byte.is_ascii_hexdigit())
+    };
+    let Some(password) = target.password.as_deref().filter(is_generated) else { return Ok(()) };
+    let client = connect(&maintenance(target)).await?;
+    let is_slow =
+        "SELECT 1 FROM pg_authid WHERE rolname = $1 AND rolpassword LIKE 'SCRAM-SHA-256$4096:%'";
+    if exists(&client, is_slow, &target.user).await? {
+        client.batch_execute("SET synchronous_commit = local; SET lock_timeout = '1s'").await?;
+        let verifier = synapsedb_pg::scram::verifier(password, rand::random(), 1);
+        let alter = "SELECT format('ALTER ROLE %I PASSWORD %L', $1::text, $2::text)";
+        run(&client, alter, &target.user, &verifier).await?;
     }
     Ok(())
 }

@@ -189,6 +189,9 @@ impl Task {
                 Probe::Alive(_) => {}
                 other => return other,
             }
+            if let Err(error) = bootstrap::speed_up_logins(&self.target).await {
+                tracing::debug!("could not replace the verifier of the agent's role: {error:#}");
+            }
             if let Err(error) = bootstrap::ensure(&self.config, &self.target).await {
                 tracing::warn!("could not create the role and the database: {error:#}");
                 return Probe::Failed(format!(

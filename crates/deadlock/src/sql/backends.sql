@@ -2,7 +2,10 @@
 -- is unsigned. A parallel worker counts as its leader, as in pg_blocking_pids(). The backends $1 wait for the agent, by
 -- sleeping in an event trigger.
 with activity as materialized (
+    -- Usually nothing waits, which these functions show at less cost than the view.
     select * from pg_catalog.pg_stat_activity
+    where pg_catalog.cardinality($1::oid[]) > 0 or exists (select from pg_catalog.pg_stat_get_backend_idset() id
+        where pg_catalog.pg_stat_get_backend_wait_event_type(id) in ('Lock', 'IPC'))
 ), locks as materialized (
     select l.*, (locktype, database, relation, page, tuple, virtualxid, transactionid, classid, objid, objsubid)::text
         as tag

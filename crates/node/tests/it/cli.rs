@@ -89,6 +89,9 @@ async fn up_makes_a_cluster_and_finds_it_again() {
     let server = |node| Server::new(format!("node {node}"), place.ports.postgres(node));
     server(1).sql("insert into users (username, email) values ('cli', 'cli@example.com')").await;
     server(1).value("select count(*) from orders").await;
+    let unstretched = "select rolname from pg_authid where rolpassword like 'SCRAM-SHA-256$1:%'";
+    let roles = succeeded(&place.run(&["psql", "--admin", "-Atc", unstretched]));
+    assert_eq!(roles.trim(), "synapsedb_agent");
     synapsedb_dev::eventually("node 3 has the row", crate::NOTICED, async || {
         server(3).shows("select username from users", &["cli"]).await
     })

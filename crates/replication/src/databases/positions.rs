@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::future::try_join_all;
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::NodeId;
@@ -90,22 +91,23 @@ impl Manager {
         limit: Duration,
     ) -> Result<DatabasePositions> {
         let (mut target, started) = (DatabasePositions::new(), Instant::now());
+        let publishing = only.map_or(Publishing::All, Publishing::One);
+        let mut calls = Vec::new();
         for node in self.running_peers().into_iter().chain([self.here()]) {
             // Publishing a large transaction, such as the copy of a template, can outlast several requests.
-            let committed = loop {
-                match self
-                    .positions(node, only.map_or(Publishing::All, Publishing::One), 2 * WAIT_MAX)
-                    .await
-                {
-                    Err(_) if started.elapsed() < limit && self.node().is_up(node) => {
-                        sleep(10 * POLL).await
+            calls.push(async move {
+                loop {
+                    match self.positions(node, publishing, 2 * WAIT_MAX).await {
+                        Err(_) if started.elapsed() < limit && self.node().is_up(node) => {
+                            sleep(10 * POLL).await
+                        }
+                        result => break result,
                     }
-                    result => break result?,
                 }
-            };
-            for (id, positions) in committed {
-                target.entry(id).or_default().merge(&positions);
-            }
+            });
+        }
+        for (id, positions) in try_join_all(calls).await?.into_iter().flatten() {
+            target.entry(id).or_default().merge(&positions);
         }
         target.retain(|id, _| only.is_none_or(|only| only == *id));
         self.reach_here(&target, limit).await?;
