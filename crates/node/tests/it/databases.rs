@@ -178,7 +178,7 @@ async fn provisioning_scripts_work_as_on_one_server() {
 
 async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
     // The unlogged table prevents a clone.
-    let schema = "create unlogged table cache (k text); create extension citext;
+    let schema = "create unlogged table cache (k text);
         create table base (id int primary key);
         create table derived (email citext, primary key (id)) inherits (base);
         alter table base add tenant text; insert into derived values (1, 'Ann', 'acme');
