@@ -4,11 +4,12 @@
 //! A component is a module or a crate with the same structure: its root file (purpose, where it runs, its invariant;
 //! `Config`, `Handle`, `new`), `task.rs` (its loop) and `api.rs` (its routes and their JSON). See [`component`].
 //!
-//! **Layers:** `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `tls` ← `http` ←
-//! `postgres` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
+//! **Layers:** `audit` · `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `tls` ←
+//! `http` ← `postgres` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
 //! `handles` · `maintenance_service` · `members` · `replication_service` · `shard_service` · `transaction_service` ←
 //! `database_service`
 
+pub mod audit;
 pub mod component;
 pub mod config_section;
 pub mod database_service;

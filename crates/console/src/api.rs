@@ -9,11 +9,11 @@ use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, any_service, get};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::http::Privileged;
 use synapsedb_cluster::http::api::ErrorBody;
+use synapsedb_cluster::http::{Privileged, Requester};
 use synapsedb_core::ids::NodeId;
 use utoipa::{OpenApi, ToSchema};
 
@@ -47,6 +47,9 @@ struct Forwarded {
     content_type: String,
     body: String,
     is_privileged: bool,
+    /// Agents of earlier releases do not send the client.
+    #[serde(default)]
+    requester: Requester,
 }
 
 /// The status, content type and body of a response.
@@ -60,8 +63,8 @@ pub(crate) fn routes(cluster: ClusterHandles, routes: Router) -> Router {
     let gateway = Arc::new(Gateway { cluster, routes });
     // The routes hold the handles of all components, which must not outlive the listeners.
     let weak = Arc::new(Arc::downgrade(&gateway));
-    gateway.cluster.peers.serve_json(SERVICE, &weak, async |gateway, _, request| {
-        gateway.upgrade().ok_or("the agent is stopping")?.serve(request).await
+    gateway.cluster.peers.serve_json(SERVICE, &weak, async |gateway, from, request| {
+        gateway.upgrade().ok_or("the agent is stopping")?.serve(request, Some(from)).await
     });
     Router::new()
         .route("/nodes", get(list_nodes))
@@ -89,6 +92,7 @@ async fn forward(
     State(gateway): State<Arc<Gateway>>,
     Path((number, _)): Path<(u16, String)>,
     Privileged(is_privileged): Privileged,
+    requester: Option<Extension<Requester>>,
     (method, uri, headers): (Method, Uri, HeaderMap),
     body: String,
 ) -> Response {
@@ -98,10 +102,13 @@ async fn forward(
         .unwrap_or_default();
     let (method, target, content_type) =
         (method.to_string(), format!("/{target}"), content_type(&headers));
-    let (cluster, request) =
-        (&gateway.cluster, Forwarded { method, target, content_type, body, is_privileged });
+    let requester = requester.map(|Extension(requester)| requester).unwrap_or_default();
+    let (cluster, request) = (
+        &gateway.cluster,
+        Forwarded { method, target, content_type, body, is_privileged, requester },
+    );
     let reply = match NodeId::new(number) {
-        Some(node) if node == cluster.identity.node => gateway.serve(request).await,
+        Some(node) if node == cluster.identity.node => gateway.serve(request, None).await,
         Some(node) if cluster.raft.state().present().any(|(member, _)| member == node) => cluster
             .peers
             .call_json(node, SERVICE, &request, TIMEOUT)
@@ -122,14 +129,18 @@ async fn forward(
 }
 
 impl Gateway {
-    async fn serve(&self, forwarded: Forwarded) -> Result<Reply, String> {
-        let request = Request::builder()
+    /// `from` is the forwarding node, unless this node has received the request and therefore already audits it.
+    async fn serve(&self, forwarded: Forwarded, from: Option<NodeId>) -> Result<Reply, String> {
+        let mut request = Request::builder()
             .method(forwarded.method.as_str())
             .uri(forwarded.target)
             .header(header::CONTENT_TYPE, forwarded.content_type)
             .extension(Privileged(forwarded.is_privileged))
             .body(Body::from(forwarded.body))
             .map_err(|error| error.to_string())?;
+        if let Some(node) = from {
+            request.extensions_mut().insert(forwarded.requester.via(node));
+        }
         let (head, body) = Handler::<(), ()>::call(any_service(self.routes.clone()), request, ())
             .await
             .into_parts();

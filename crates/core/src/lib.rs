@@ -9,7 +9,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`doctor`], [`gap`], [`link`] |
+//! | | | [`doctor`], [`gap`], [`hba`], [`link`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
 //!
@@ -32,6 +32,7 @@ pub mod flow;
 pub mod gap;
 pub mod group;
 pub mod guard;
+pub mod hba;
 pub mod history;
 pub mod ids;
 pub mod job;

@@ -11,6 +11,7 @@ use synapsedb_cluster::postgres::Mode;
 use synapsedb_cluster::runtime::tick;
 
 use crate::config::{AgentConfig, Node};
+use crate::layout::AUDIT_FILE;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure, so that the warnings do not fill the log.
@@ -46,6 +47,7 @@ fn process_logs(node_dir: &Path) -> Vec<PathBuf> {
         node_dir.join("agent.log"),
         node_dir.join("task.log"),
         node_dir.with_file_name("supervisor.log"),
+        node_dir.with_file_name(AUDIT_FILE),
     ]
 }
 

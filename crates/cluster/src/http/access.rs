@@ -82,7 +82,7 @@ pub(super) struct AccessPolicy {
 
 /// Why the token of a request is not accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum TokenError {
+pub(super) enum TokenError {
     #[error("the request has no token")]
     Missing,
     #[error("this agent has no token: could not read http.token_file ({})", .0.display())]
@@ -109,14 +109,23 @@ pub(super) fn around(router: axum::Router, access: AccessPolicy) -> axum::Router
     router.layer(from_fn_with_state(Arc::new(access), check))
 }
 
+/// Whether a request with this method can change something.
+pub(super) fn is_modifying(method: &Method) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+}
+
+pub(super) fn client_address(request: &Request) -> Option<SocketAddr> {
+    request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.address)
+}
+
 async fn check(
     State(access): State<Arc<AccessPolicy>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     request.extensions_mut().insert(access.clone());
-    let caller = request.extensions().get::<ConnectInfo<Caller>>().map(|info| info.0.address.ip());
-    let changes = !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    let caller = client_address(&request).map(|address| address.ip());
+    let changes = is_modifying(request.method());
     let is_health_check = !changes && ALWAYS_OPEN.contains(&request.uri().path());
     let connection = request.extensions().get::<ConnectInfo<Caller>>();
     let is_encrypted = connection.is_some_and(|info| info.0.encrypted.load(Ordering::Acquire));
@@ -137,7 +146,7 @@ async fn check(
         return next.run(request).await;
     }
     match access.authorize(caller, request.headers()) {
-        Ok(()) => next.run(request).await,
+        Ok(_) => next.run(request).await,
         Err(why) => refuse(if changes { "make changes" } else { "read" }, &why),
     }
 }
@@ -193,13 +202,17 @@ fn refuse(what: &str, why: &TokenError) -> Response {
 }
 
 impl AccessPolicy {
-    /// Whether the client may do everything; if not, why.
-    fn authorize(&self, caller: Option<IpAddr>, headers: &HeaderMap) -> Result<(), TokenError> {
+    /// Checks that the client may do everything, and returns how it was authenticated.
+    pub(super) fn authorize(
+        &self,
+        caller: Option<IpAddr>,
+        headers: &HeaderMap,
+    ) -> Result<&'static str, TokenError> {
         let is_open = self.development && !names_another_site(headers);
-        if !is_cross_site(headers) && (is_open || is_from_here(caller, headers)) {
-            Ok(())
-        } else {
-            self.admits(headers)
+        match is_cross_site(headers) {
+            false if is_from_here(caller, headers) => Ok("local"),
+            false if is_open => Ok("development"),
+            _ => self.admits(headers).map(|()| "token"),
         }
     }
 
@@ -213,7 +226,8 @@ impl AccessPolicy {
         };
         let file = self.token_file.display();
         let text = fs::read_to_string(&self.token_file).map_err(|error| {
-            tracing::warn!("http: could not read token file {file}: {error}");
+            // The audit log reports this at a limited rate.
+            tracing::debug!("http: could not read token file {file}: {error}");
             TokenError::UnreadableFile(self.token_file.clone())
         })?;
         // Of equal length and unforeseeable, so that the time of the comparison tells nothing.

@@ -19,6 +19,7 @@ use crate::tls;
 
 mod access;
 pub mod api;
+mod auditing;
 mod database;
 mod encryption;
 mod limits;
@@ -32,6 +33,7 @@ mod tests;
 use access::AccessPolicy;
 pub use access::{Privileged, ReadAccess};
 pub use api::ReadyCheck;
+pub use auditing::Requester;
 use task::Task;
 
 /// The addresses and limits of the HTTP API.
@@ -183,16 +185,18 @@ pub fn new(
             database_routes.clone(),
         ))
     };
+    let limiters = auditing::Limiters::default();
     let gateway = gateway.map(|gateway| {
         let all = by_port.values().cloned().fold(axum::Router::new(), axum::Router::merge);
-        gateway(limits::around(complete(Port::Raft, all), &config))
+        gateway(auditing::actions(limits::around(complete(Port::Raft, all), &config), &limiters))
     });
     let serve = |(port, listener)| {
         let mut routes = complete(port, by_port.remove(&port).unwrap_or_default());
         if let Some(gateway) = gateway.clone().filter(|_| port != Port::Stats) {
             routes = gateway.fallback_service(routes);
         }
-        (listener, limits::around(access::around(routes, access(port)), &config))
+        let routes = limits::around(access::around(routes, access(port)), &config);
+        (listener, auditing::around(routes, access(port), &limiters))
     };
     let servers = listeners.into_iter().map(serve).collect();
     let task = Task { config, tls, servers };

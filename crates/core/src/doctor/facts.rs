@@ -42,12 +42,16 @@ pub struct NodeFacts {
     pub clock_skew_max_ms: u64,
     /// The agent's limit of open files, if it has one.
     pub open_files_max: Option<u64>,
+    /// The limit that `router.clients_max` requires. Agents of earlier releases do not report it.
+    pub open_files_needed: Option<u64>,
     /// The free share of the file system that holds the node directory.
     pub disk_free_percent: Option<u64>,
     /// The keys whose changes await a restart.
     pub pending_restart: Vec<String>,
     /// The problems with the node's configuration.
     pub configuration_problems: Vec<String>,
+    /// The warnings about `postgres.hba` and `router.hba`.
+    pub host_rule_warnings: Vec<String>,
     /// The other warnings of the node, such as a failing WAL archive.
     pub warnings: Vec<String>,
     /// The checks and other expressions whose results can differ between nodes, and the databases that could not be

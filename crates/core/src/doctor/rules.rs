@@ -10,7 +10,7 @@ use Severity::{Critical, Warning};
 const MEMORY_MIN_MB: u64 = 3_600;
 /// The connections that the agent and administrators need in addition to the pools.
 const SPARE_CONNECTIONS: u64 = 40;
-/// The files that the agent needs in addition to its clients' connections.
+/// The files that an agent of an earlier release needs in addition to its clients' connections.
 const SPARE_FILES: u64 = 1_024;
 
 /// The urgency of a finding.
@@ -174,6 +174,10 @@ impl Report<'_> {
                 command,
             );
         }
+        for warning in &node.host_rule_warnings {
+            let command = set("router.hba RULES  # see docs/authentication.md");
+            self.add(Warning, "access", warning, &command);
+        }
         if !node.tls_required {
             self.add(
                 Warning,
@@ -271,13 +275,13 @@ impl Report<'_> {
                 "sudo timedatectl set-ntp true  # on every host",
             );
         }
-        let needed = node.clients_max.saturating_add(SPARE_FILES);
+        let needed = node.open_files_needed.unwrap_or(node.clients_max.saturating_add(SPARE_FILES));
         if let Some(limit) = node.open_files_max.filter(|limit| *limit < needed) {
             let message = format!(
                 "the agent can open {limit} files, but router.clients_max requires {needed}"
             );
             let command = format!(
-                "ulimit -n {needed}  # before starting the agent; with systemd: LimitNOFILE"
+                "ulimit -n {needed}  # as root, before starting the agent; systemd: LimitNOFILE; Compose: ulimits"
             );
             self.add(Warning, "limits", &message, &command);
         }

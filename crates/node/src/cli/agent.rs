@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_cluster::os::process::own_program;
@@ -54,6 +55,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     super::log_to_stderr(
         "info,openraft=warn,openraft::replication=off,openraft::engine::handler::replication_handler=error",
     );
+    raise_open_file_limit();
     // Reads the environment variable FAILPOINTS, but only in the binary that is built for the tests.
     let _failpoints = fail::has_failpoints().then(fail::FailScenario::setup);
     let dir = &config.node.data_dir;
@@ -73,6 +75,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         return restart();
     }
     Ok(code)
+}
+
+/// The usual soft limit of 1,024 is lower than the default of `router.clients_max`.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!("could not raise the limit of open files to the hard limit: {error}");
+    }
 }
 
 fn await_task(dir: &Path) -> Result<Startup> {

@@ -289,6 +289,7 @@ fn node_states(body: &ConfigBody) -> String {
         lines.push(format!("Node {}: {state}", node.node));
         lines.extend(node.overridden.iter().map(|key| format!("  overrides {key} in agent.toml")));
         lines.extend(node.problems.iter().map(|problem| format!("  {problem}")));
+        lines.extend(node.host_rule_warnings.iter().map(|text| format!("  Warning: {text}")));
     }
     if body.nodes.iter().any(|node| !node.pending_restart.is_empty()) {
         lines.push(

@@ -131,13 +131,15 @@ pub(super) fn destroy(cluster: &Cluster) -> Result<()> {
             remove(&node.socket_dir)?;
         }
     }
-    names.extend((0..=FILES_KEPT_MAX).map(|number| format!("supervisor.log.{number}")));
+    for log in ["supervisor.log", layout::AUDIT_FILE] {
+        names.extend((0..=FILES_KEPT_MAX).map(|number| format!("{log}.{number}")));
+        names.push(log.to_owned());
+    }
     names.extend(
         [
             "supervisor.pid",
             local_restore::MARKER,
             operations::LOCK_FILE,
-            "supervisor.log",
             "cluster.partial",
             sample::MARKER,
             CLUSTER_FILE,

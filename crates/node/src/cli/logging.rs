@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal as _;
 
+use synapsedb_cluster::audit;
 use tracing_subscriber::EnvFilter;
 
 /// The module path of each component that a log filter may name as `synapsedb::<component>`.
@@ -55,6 +56,8 @@ const REPLICATION_PARTS: [(&str, &str); 10] = [
 /// Logs the events that `SYNAPSEDB_LOG` selects, such as `debug` or `synapsedb::raft=trace,info`, or else `default`.
 pub(super) fn log_to_stderr(default: &str) {
     let filter = std::env::var("SYNAPSEDB_LOG").unwrap_or_else(|_| default.to_owned());
+    // A later directive for the same target replaces this one, so only `audit=off` hides the audit log.
+    let filter = format!("{}=info,{filter}", audit::TARGET);
     let filter = EnvFilter::try_new(resolve(&filter)).unwrap_or_else(|_| EnvFilter::new(default));
     // A second call, as in tests, keeps the first filter.
     let _ = tracing_subscriber::fmt()

@@ -2,6 +2,7 @@
 
 mod activity;
 mod agent;
+mod audit;
 mod backup;
 mod cert;
 mod config;
@@ -52,7 +53,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_ops::client::agents::load_cluster;
 use synapsedb_ops::client::{api, health};
@@ -192,6 +193,12 @@ struct DataDir {
 impl DataDir {
     /// The directory, absolute. From here on, root acts as its owner.
     fn path(&self) -> Result<PathBuf> {
+        let dir = self.absolute()?;
+        owner::become_owner(&dir);
+        Ok(dir)
+    }
+
+    fn absolute(&self) -> Result<PathBuf> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
             None if rustix::process::geteuid().is_root() => PathBuf::from(owner::SYSTEM_DATA),
@@ -201,10 +208,8 @@ impl DataDir {
                 PathBuf::from(home).join(".local/share/synapsedb")
             }
         };
-        let dir = std::path::absolute(&dir)
-            .with_context(|| format!("invalid path \"{}\" for --data", dir.display()))?;
-        owner::become_owner(&dir);
-        Ok(dir)
+        std::path::absolute(&dir)
+            .with_context(|| format!("invalid path \"{}\" for --data", dir.display()))
     }
 
     fn cluster(&self) -> Result<Cluster> {
@@ -240,11 +245,21 @@ impl DatabaseSelection {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
-        Ok(cli) => cli,
-        Err(error) => error.exit(),
-    };
-    let done = match cli.command {
+    let matches = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let invocation = audit::Invocation::start(&matches);
+    let code = run(cli.command).unwrap_or_else(|error| {
+        eprint_line(format_args!("synapsedb: {error:#}"));
+        ExitCode::from(FAILURE)
+    });
+    if let Some(invocation) = invocation {
+        invocation.record(if code == ExitCode::SUCCESS { "succeeded" } else { "failed" });
+    }
+    code
+}
+
+fn run(command: Command) -> Result<ExitCode> {
+    match command {
         Command::Up(arguments) => up::run(&arguments),
         Command::Down(arguments) => down::run(&arguments),
         Command::DropSample(arguments) => sample::run(&arguments),
@@ -292,11 +307,7 @@ pub fn main() -> ExitCode {
             print_line(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
         }
-    };
-    done.unwrap_or_else(|error| {
-        eprint_line(format_args!("synapsedb: {error:#}"));
-        ExitCode::from(FAILURE)
-    })
+    }
 }
 
 /// Prints a line to standard output, ignoring a closed pipe (`… | head`).

@@ -9,6 +9,8 @@ use synapsedb_ops::layout::CLUSTER_FILE;
 
 /// Where root's clusters are, which a package may have given to another user.
 pub(super) const SYSTEM_DATA: &str = "/var/lib/synapsedb";
+/// The environment variable that preserves the original user ID for the audit log.
+pub(super) const CALLER_UID: &str = "SYNAPSEDB_CALLER_UID";
 
 /// Begins this program anew as the user whose cluster is in `data`, if this is root and that is somebody else. Returns
 /// if there is nothing to do, or that user may not run the program.
@@ -30,6 +32,7 @@ pub(super) fn become_owner(data: &Path) {
     let mut command = Command::new(&program);
     // Root's own folder may be closed to that user: programs then look up theirs.
     command.arg0(name).args(arguments).env("SYNAPSEDB_DATA", data).env_remove("HOME");
+    command.env(CALLER_UID, "0");
     let error = command.uid(owner.uid()).gid(owner.gid()).exec();
     super::eprint_line(format_args!(
         "Continuing as root: the owner of {} (user {}) cannot run {}: {error}",

@@ -7,13 +7,14 @@ use std::time::Duration;
 use anyhow::Result;
 use serde::Deserialize;
 use serde_json::json;
+use synapsedb_cluster::audit::Entry;
 use synapsedb_cluster::postgres::{self, settings};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_pg::client;
 
 use super::agent::Agent;
 use super::collect;
-use super::session::SignalRequest;
+use super::session::{SessionSignal, SignalRequest};
 
 /// How often requests are polled while the server refuses the idle session, or after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -22,7 +23,19 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 #[serde(rename_all = "lowercase")]
 enum Request {
     List,
-    Signal(SignalRequest),
+    Signal(SignalCall),
+}
+
+/// A call of `synapsedb.cancel()` or `synapsedb.terminate()`. The schema of an earlier release omits the caller.
+#[derive(Deserialize)]
+struct SignalCall {
+    id: u64,
+    signal: SessionSignal,
+    usename: Option<String>,
+    role: Option<String>,
+    session_user: Option<String>,
+    database: Option<String>,
+    pid: Option<u32>,
 }
 
 /// Never returns.
@@ -64,9 +77,9 @@ async fn serve(agent: &Agent, served: &mut BTreeMap<String, String>) -> Result<(
                 }
                 Ok(list.clone())
             }
-            Ok(Request::Signal(request)) => collect::signal(agent, &request)
-                .await
-                .map(|existed| existed.to_string().into_bytes()),
+            Ok(Request::Signal(call)) => {
+                signal(agent, call).await.map(|existed| existed.to_string().into_bytes())
+            }
             Err(error) => Err(anyhow::Error::from(error)),
         };
         let body =
@@ -74,4 +87,25 @@ async fn serve(agent: &Agent, served: &mut BTreeMap<String, String>) -> Result<(
         client.execute(include_str!("sql/respond.sql"), &[&slot, &ticket, &body]).await?;
     }
     Ok(())
+}
+
+/// Signals a session and audits the call. Returns whether the session existed.
+async fn signal(agent: &Agent, call: SignalCall) -> Result<bool> {
+    let request = SignalRequest { id: call.id, signal: call.signal, usename: call.usename };
+    let result = collect::signal(agent, &request).await;
+    let function = match request.signal {
+        SessionSignal::Cancel => "synapsedb.cancel",
+        SessionSignal::Terminate => "synapsedb.terminate",
+    };
+    Entry::new("function call")
+        .optional("role", call.role)
+        .optional("session_user", call.session_user)
+        .optional("database", call.database)
+        .optional("pid", call.pid)
+        .field("function", function)
+        .field("id", request.id)
+        .optional("target_role", request.usename)
+        .field("outcome", if matches!(result, Ok(true)) { "succeeded" } else { "failed" })
+        .log();
+    result
 }

@@ -42,6 +42,9 @@ pub struct NodeConfigBody {
     pub overridden: Vec<String>,
     /// The reasons why settings are not in effect.
     pub problems: Vec<String>,
+    /// The warnings about `postgres.hba` and `router.hba`.
+    #[serde(default)]
+    pub host_rule_warnings: Vec<String>,
 }
 
 /// The configured values of the members that respond.

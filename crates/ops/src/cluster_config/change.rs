@@ -17,7 +17,7 @@ use synapsedb_core::state::{Command, Outcome};
 use super::agent::{Agent, key_fingerprint};
 use super::body::{ConfigChange, NodeConfigBody};
 use super::{auto_conf, report, task};
-use crate::config::{AgentConfig, flat, validate_for_restart};
+use crate::config::{AgentConfig, flat, host_rules, validate_for_restart};
 
 const VALIDATE: &str = "config.validate";
 const APPLY: &str = "config.apply";
@@ -148,6 +148,10 @@ async fn validate_everywhere(
         if next.of(node) == current.of(node) {
             continue;
         }
+        let has_rules = |settings: Settings| settings.contains_key(host_rules::KEY);
+        if has_rules(next.of(node)) && !has_rules(current.of(node)) {
+            check_host_rule_support(node, &verdict)?;
+        }
         if verdict.is_err() && next.overrides.get(&node) != current.overrides.get(&node) {
             // This node stands in. The other one checks the settings again when it receives them.
             verdict = tokio::spawn(validate(agent.clone(), next.of(node))).await?;
@@ -165,6 +169,19 @@ async fn validate_everywhere(
     }
     ensure!(fingerprints.len() <= 1, "backup.key_file does not contain the same key on all nodes");
     unchecked.filter(|_| !is_checked).map_or(Ok(()), Err)
+}
+
+/// An agent of an earlier release would discard the key and admit all clients, so each node must accept it once.
+fn check_host_rule_support(node: NodeId, verdict: &Result<Verdict>) -> Result<()> {
+    match verdict {
+        Err(error) => bail!(
+            "could not confirm that node {node} supports router.hba: {error:#}; start or remove that node first"
+        ),
+        Ok(Verdict::Rejected(reason)) if reason.contains("unknown key `hba`") => {
+            bail!("the agent of node {node} does not support router.hba; upgrade that agent first")
+        }
+        Ok(Verdict::Accepted { .. } | Verdict::Rejected(_)) => Ok(()),
+    }
 }
 
 async fn validate_own(agent: Arc<Agent>, next: Configuration) -> Result<Verdict> {

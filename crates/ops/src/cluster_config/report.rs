@@ -11,7 +11,7 @@ use super::agent::{Agent, ENCRYPTION_KEYS};
 use super::body::{EffectiveSetting, NodeConfigBody};
 use super::server::{self, Parameters};
 use crate::config::sources::Sources;
-use crate::config::{AgentConfig, Inheritance, flat};
+use crate::config::{AgentConfig, Inheritance, flat, host_rules};
 
 pub(super) const STATUS: &str = "config.status";
 pub(super) const EFFECTIVE: &str = "config.effective";
@@ -68,6 +68,9 @@ pub(crate) async fn status(agent: Arc<Agent>, (): ()) -> Result<NodeConfigBody> 
             body.problems.extend(conflicts(&agent, &observed));
             body.problems.extend(observed.server.err().map(|error| format!("{error:#}")));
             body.pending_restart.extend(observed.pending_restart);
+            let next = observed.next;
+            body.host_rule_warnings =
+                agent.blocking(move |_| Ok(host_rules::warnings(&next))).await?;
         }
         Err(error) => body.problems.push(format!("the agent would not start: {error:#}")),
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::agent::Agent;
 use super::{auto_conf, report, server};
-use crate::config::{AgentConfig, culprits, validate_for_restart};
+use crate::config::{AgentConfig, culprits, host_rules, validate_for_restart};
 use crate::layout::config_cache::Cache;
 
 /// The limits of the pause before unfinished work is attempted again.
@@ -125,6 +125,8 @@ fn has_untested_network_keys(agent: &Agent) -> bool {
 fn is_loaded(config: &AgentConfig, desired: &Settings, key: &str) -> bool {
     key::parameter(key).is_none()
         && !key::locates_backups(key)
+        // An unrelated failure must not roll back access rules.
+        && key != host_rules::KEY
         && config.cluster_settings.get(key) == desired.get(key)
 }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use synapsedb_cluster::os::log_file::FILES_KEPT_MAX;
 use synapsedb_cluster::postgres::{self, Mode};
 use synapsedb_cluster::{peers, raft};
+use synapsedb_core::hba::Rules;
 use synapsedb_core::ids::NodeId;
 use synapsedb_replication::{self as replication, DurabilityConfig};
 
@@ -204,6 +205,9 @@ impl Validator<'_, '_> {
         let config = &all.router;
         self.read_bounds(all);
         self.split(all);
+        if let Err(invalid) = Rules::parse(&config.hba) {
+            self.refuse("router.hba", invalid.to_string());
+        }
         let nobody = |file: &Path| file.as_os_str().is_empty();
         if config.client_authority().is_some_and(nobody) {
             let text =

@@ -7,8 +7,8 @@ use synapsedb_core::configuration::key::{self, PARAMETERS};
 use toml::{Table, Value};
 use toml_edit::{DocumentMut, Item, TableLike};
 
-use super::AgentConfig;
 use super::problem::explain;
+use super::{AgentConfig, host_rules};
 
 /// The keys that stand for a PostgreSQL parameter, with its name and the unit of their values.
 const ALIASES: [(&str, &str, &str); 2] = [
@@ -54,6 +54,9 @@ pub(crate) fn literal(name: &str, value: &Value) -> Result<String> {
         ensure!(!given.contains(['\n', '\r', '\0']), "the value must be a single line");
         let alias = ALIASES.iter().find(|(alias, ..)| alias.eq_ignore_ascii_case(name.trim()));
         return Ok(Value::String(given + alias.map_or("", |(.., unit)| unit)).to_string());
+    }
+    if key == host_rules::KEY {
+        return Ok(host_rules::value(&given)?.to_string());
     }
     let default = flatten(&AgentConfig::default()).get(&key).map(|literal| parse(literal));
     let typed = match (default, given.trim().to_ascii_lowercase().as_str()) {

@@ -7,6 +7,7 @@
 mod check;
 mod document;
 pub mod flat;
+pub(crate) mod host_rules;
 mod inherit;
 mod problem;
 pub(crate) mod sources;

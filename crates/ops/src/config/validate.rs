@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_core::configuration::{Settings, assign, differing};
 
-use super::AgentConfig;
 use super::sources::Sources;
+use super::{AgentConfig, host_rules};
 
 /// Has PostgreSQL check the parameters of a managed server. Blocks, and changes nothing.
 ///
@@ -41,6 +41,7 @@ pub fn check_file(file: &Path) -> Result<Vec<String>> {
             "the cluster configuration overrides {key}; use `synapsedb config set` to change it"
         ));
     }
+    notes.extend(host_rules::warnings(&config));
     Ok(notes)
 }
 

@@ -89,6 +89,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
         clients_max: config.router.clients_max as u64,
         clock_skew_max_ms: config.replication.clock_skew_max_ms,
         open_files_max: getrlimit(Resource::Nofile).current,
+        open_files_needed: Some(config.router.open_files_needed() as u64),
         disk_free_percent: disk
             .and_then(|disk| disk.f_bavail.saturating_mul(100).checked_div(disk.f_blocks)),
         pending_restart: status
@@ -102,6 +103,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
             .filter(|text| !status.problems.contains(text))
             .collect(),
         configuration_problems: status.problems,
+        host_rule_warnings: status.host_rule_warnings,
         unstable_expressions,
         server: server.ok().and_then(Result::ok),
         backup,

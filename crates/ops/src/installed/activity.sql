@@ -119,7 +119,8 @@ begin
             detail = 'This requires the privileges of the session''s role or of "pg_signal_backend". '
                 'Only superusers can signal the sessions of superusers.';
     end if;
-    response := synapsedb.call_agent(json_build_object('signal', json_build_object('id', id, 'signal', signal, 'usename', target)));
+    response := synapsedb.call_agent(json_build_object('signal', json_build_object('id', id, 'signal', signal, 'usename', target,
+        'role', caller, 'session_user', session_user, 'database', current_database(), 'pid', pg_backend_pid())));
     if response ->> 'error' is not null then
         raise exception 'could not % session %: %', signal, id, response ->> 'error'
             using errcode = 'object_not_in_prerequisite_state';

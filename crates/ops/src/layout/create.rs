@@ -196,6 +196,7 @@ pub(super) fn refuse_foreign(data: &Path) -> Result<()> {
     let known = |name: &str| {
         // Backups outlive the cluster that they are of.
         name.starts_with("supervisor.")
+            || name.starts_with(super::AUDIT_FILE)
             || ["cluster.partial", "lost+found", synapsedb_backup::FOLDER].contains(&name)
     };
     if let Some(entry) = entries

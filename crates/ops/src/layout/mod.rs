@@ -30,6 +30,8 @@ pub use token::{AcceptedToken, accept_token, create_token};
 
 /// The name of the file that makes a directory a cluster's.
 pub const CLUSTER_FILE: &str = "cluster.json";
+/// The audit log of the commands that were run on this host.
+pub const AUDIT_FILE: &str = "audit.log";
 
 /// The form of `cluster.json` that this version writes.
 const FORMAT: u32 = 1;

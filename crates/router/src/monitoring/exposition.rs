@@ -99,7 +99,7 @@ fn encode(
     flows(encoder, snapshots)?;
     pgbouncer_pools(encoder, snapshots)?;
     pgbouncer_stats(encoder, snapshots)?;
-    let max = ConstGauge::new(overview.config().clients_max as i64);
+    let max = ConstGauge::new(overview.clients_max() as i64);
     let name = "pgbouncer_config_max_client_connections";
     let help = "Maximum number of concurrent clients, router.clients_max";
     let encoder = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;

@@ -13,6 +13,7 @@ use crate::api;
 use crate::config::reload::Reloader;
 use crate::config::{Config, Endpoint, WithoutMajority};
 use crate::login::Admission;
+use crate::login::capacity::Capacity;
 use crate::metrics::Metrics;
 use crate::route::cluster::Cluster;
 use crate::route::permit::Permit;
@@ -34,6 +35,8 @@ pub(crate) struct Overview {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) workers: Arc<Workers>,
     pub(crate) admission: Arc<Admission>,
+    /// Limits the audit entries of console users who may not change anything.
+    denied_commands: synapsedb_cluster::audit::Limiter,
     /// What each worker has said last of what goes on.
     snapshots: Vec<Mutex<Snapshot>>,
     /// The most clients that were seen at once, by endpoint.
@@ -52,6 +55,7 @@ impl Overview {
             reloader,
             cluster,
             metrics,
+            denied_commands: Default::default(),
             snapshots: (0..workers.count()).map(|_| Mutex::default()).collect(),
             workers,
             admission,
@@ -62,6 +66,11 @@ impl Overview {
     /// The configuration that is in force at this moment.
     pub(crate) fn config(&self) -> Guard<Arc<Config>> {
         self.reloader.config.load()
+    }
+
+    /// `router.clients_max`, or fewer if the limit of open files requires it.
+    fn clients_max(&self) -> usize {
+        Capacity::of(&self.config()).clients
     }
 
     /// What the workers have said last.
@@ -228,7 +237,7 @@ impl Handle {
             primary: overview.cluster.state.borrow().primary.map(NodeId::get),
             pool_mode: overview.config().pool_mode,
             clients: overview.admission.clients.taken(),
-            clients_max: overview.config().clients_max,
+            clients_max: overview.clients_max(),
             endpoints: snapshot::endpoints(overview, &snapshots),
             pools: snapshot::pools(&snapshots),
             draining: overview.cluster.draining.is_cancelled(),

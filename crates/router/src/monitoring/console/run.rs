@@ -1,6 +1,7 @@
 //! Executes admin console commands.
 
 use bytes::BytesMut;
+use synapsedb_cluster::audit::Entry;
 use synapsedb_pg::wire::startup as wire;
 
 use super::command::Command;
@@ -76,13 +77,55 @@ impl Console {
         &mut self,
         command: Command,
     ) -> Result<Result<Reply, Failure>, SessionEnd> {
+        let Some(entry) = self.audit_entry(&command) else { return self.execute(command).await };
+        if self.may_change && matches!(command, Command::Pause(_)) {
+            // The pause takes effect immediately, but the command can wait indefinitely.
+            entry.clone().field("outcome", "started").log();
+        }
+        let result = self.execute(command).await;
+        let (outcome, sqlstate) = match &result {
+            Ok(Ok(_)) => ("succeeded", None),
+            Ok(Err(failure)) => ("failed", Some(failure.sqlstate)),
+            Err(_) => ("interrupted", None),
+        };
+        let entry = entry.field("outcome", outcome).optional("sqlstate", sqlstate);
+        if self.may_change {
+            entry.log()
+        } else {
+            self.overview.denied_commands.log(entry)
+        }
+        result
+    }
+
+    /// Returns `None` for a command that changes nothing.
+    fn audit_entry(&self, command: &Command) -> Option<Entry> {
+        let (verb, argument) = match command.clone() {
+            Command::Empty | Command::Show(_) | Command::SetIgnored => return None,
+            Command::Pause(name) => ("PAUSE", name),
+            Command::Resume(name) => ("RESUME", name),
+            Command::Reconnect(name) => ("RECONNECT", name),
+            Command::Kill(name) => ("KILL", name),
+            Command::WaitClose(name) => ("WAIT_CLOSE", name),
+            Command::KillClient(id) => ("KILL_CLIENT", Some(id.to_string())),
+            Command::Disable(name) => ("DISABLE", Some(name)),
+            Command::Enable(name) => ("ENABLE", Some(name)),
+            Command::Set(name) => ("SET", Some(name)),
+            Command::Reload => ("RELOAD", None),
+            Command::Suspend => ("SUSPEND", None),
+            Command::Shutdown => ("SHUTDOWN", None),
+        };
+        let client = &self.entry.client;
+        let entry = Entry::new("console command")
+            .field("role", &client.user)
+            .optional("address", client.address);
+        Some(entry.field("command", verb).optional("argument", argument))
+    }
+
+    async fn execute(&mut self, command: Command) -> Result<Result<Reply, Failure>, SessionEnd> {
         if !self.may_change && !command.only_looks() {
             let message = "permission denied: members of pg_monitor may only SHOW";
             let hint = "Connect as a superuser or as the owner of the cluster's database.";
             return Ok(Err(Failure::new("42501", message, hint)));
-        }
-        if !command.only_looks() {
-            tracing::info!(user = self.entry.client.user, ?command, "console: received a command");
         }
         Ok(match command {
             Command::Empty => Ok(Reply::Empty),

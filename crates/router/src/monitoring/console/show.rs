@@ -340,7 +340,7 @@ fn list(overview: &Overview, snapshots: &[Snapshot]) -> Vec<(&'static str, usize
     let counts = pool_counts(snapshots);
     let users: BTreeSet<&String> = counts.keys().map(|(_, user)| user).collect();
     let servers = |of: fn(&Pool) -> usize| -> usize { counts.values().map(of).sum() };
-    let free = overview.config().clients_max.saturating_sub(overview.admission.clients.taken());
+    let free = overview.clients_max().saturating_sub(overview.admission.clients.taken());
     vec![
         ("databases", known_databases(snapshots).len()),
         ("users", users.len()),

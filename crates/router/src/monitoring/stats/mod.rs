@@ -93,7 +93,7 @@ impl Report {
             report.endpoints.push(Counts {
                 clients,
                 clients_max: overview.note_most(endpoint, clients),
-                limit: overview.config().clients_max as u64,
+                limit: overview.clients_max() as u64,
                 opened,
                 waiting,
                 denied,
