@@ -69,6 +69,7 @@ QUICK_TESTS=(
     ddl::a_table_lives_through_its_changes
     ddl_lock::ddl_on_different_nodes_runs_as_on_one_server
     deadlocks::rings_lose_their_youngest_transaction
+    differential::interleaved_clients_match_their_own_direct_connections
     drift::differences_are_reported_until_they_are_repaired
     drivers::psql
     durability::a_commit_of_class_quorum_is_on_the_disk_of_a_majority

@@ -1,5 +1,6 @@
 //! Runs the scenarios of consecutive seeds, and reproduces, shrinks and saves their failures.
 
+use std::fmt::Display;
 use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use super::reference::Expectation;
 use super::script::{Script, Step};
 use super::statistics::Statistics;
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What to run, and how to handle failures.
 #[derive(Clone, Debug, clap::Args)]
@@ -22,7 +23,7 @@ pub struct Campaign {
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Minimum number of statements; 1 runs a single scenario
-    #[arg(long, default_value_t = 5_000)]
+    #[arg(long, visible_alias = "steps", default_value_t = 5_000)]
     pub statements: usize,
     /// Number of concurrent scenarios; with sharded tables always 1
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=16))]
@@ -163,7 +164,7 @@ impl Campaign {
         Ok(failures.iter().map(|(index, ..)| seeds[*index]).collect())
     }
 
-    fn save(&self, name: &str, script: &Script, failure: &Failure) -> Result<()> {
+    pub(super) fn save(&self, name: &str, script: &dyn Display, failure: &Failure) -> Result<()> {
         let path = self.output.join(format!("{name}.sql"));
         println!("FAILED {}: {}", path.display(), failure.to_string().replace('\n', "\n    "));
         let comment = failure.to_string().replace('\n', "\n--   ");

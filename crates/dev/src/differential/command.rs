@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 
 use super::campaign::{Campaign, count};
+use super::clients;
 use super::generator::{Grammar, Storage, generate};
 use super::harness::{Deployment, Harness};
 use super::reference::{Expectation, Reference};
@@ -28,6 +29,10 @@ pub struct Options {
     /// Test distributed tables, most of them partially stored with this number of replicas
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..=16), conflicts_with = "replay")]
     replicas: Option<u16>,
+    /// Interleave this many clients on a pool of one or two connections, and compare their session state
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=16))]
+    #[arg(conflicts_with_all = ["distributed", "replicas", "update_from", "print", "jobs"])]
+    clients: Option<u16>,
     /// Directory of the PostgreSQL binaries [default: the newest installed version]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -56,6 +61,23 @@ pub struct Options {
 /// # Errors
 /// When a difference is found, or the test cannot run.
 pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> Result<()> {
+    let bin_dir = match &options.bin_dir {
+        Some(directory) => std::path::absolute(directory)?,
+        None => crate::postgres::programs(None)?,
+    };
+    let read = |path: &PathBuf| {
+        fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
+    };
+    let scripts = options.replay.iter().map(read).collect::<Result<Vec<_>>>()?;
+    // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
+    let binary = || binary().map(|binary| crate::binary::binary(binary.path()));
+    if let Some(count) = options.clients {
+        let deployment = match &options.data {
+            Some(data) => Deployment::Running(data.clone()),
+            None => Deployment::Temporary(binary()?, options.nodes),
+        };
+        return run_clients(&options, count, deployment, &bin_dir, &scripts).await;
+    }
     let storage = match options.distributed || options.replicas.is_some() {
         true => Storage::Sharded { replicas: options.replicas },
         false => Storage::Replicated,
@@ -65,19 +87,9 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
         None => Grammar::built_in(storage)?,
     };
     options.without.iter().try_for_each(|name| grammar.omit(name))?;
-    let bin_dir = match &options.bin_dir {
-        Some(directory) => std::path::absolute(directory)?,
-        None => crate::postgres::programs(None)?,
-    };
     if options.print {
         return print_scenarios(&options.campaign, &grammar, &bin_dir).await;
     }
-    let read = |path: &PathBuf| {
-        fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))
-    };
-    let scripts = options.replay.iter().map(read).collect::<Result<Vec<_>>>()?;
-    // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
-    let binary = || binary().map(|binary| crate::binary::binary(binary.path()));
     let update;
     let deployment = match (options.data, &options.update_from) {
         (Some(data), _) => Deployment::Running(data),
@@ -110,6 +122,40 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
     harness.finish().await?;
     ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
     refusals?;
+    println!("no differences");
+    Ok(())
+}
+
+async fn run_clients(
+    options: &Options,
+    count: u16,
+    deployment: Deployment,
+    bin_dir: &Path,
+    scripts: &[String],
+) -> Result<()> {
+    let mut grammar = match &options.grammar {
+        Some(directory) => clients::Grammar::read(directory)?,
+        None => clients::Grammar::built_in()?,
+    };
+    options.without.iter().try_for_each(|name| grammar.omit(name))?;
+    let schedules = scripts.iter().map(|text| clients::Schedule::parse(text));
+    let schedules = schedules.collect::<Result<Vec<_>>>()?;
+    let fixture = clients::Fixture::start(deployment, bin_dir, grammar.schema()).await?;
+    let mut failed = Vec::new();
+    if schedules.is_empty() {
+        let summary = clients::run_seeds(&options.campaign, &fixture, &grammar, count).await?;
+        println!("\n{summary}");
+        failed.extend(summary.failed_seeds.iter().map(|seed| format!("seed {seed}")));
+    }
+    for (path, schedule) in options.replay.iter().zip(schedules) {
+        if let Some(difference) = clients::replay(&fixture, &schedule).await? {
+            let name = format!("{}-replayed", path.file_stem().unwrap_or_default().display());
+            clients::report(&options.campaign, &fixture, &name, difference).await?;
+            failed.push(path.display().to_string());
+        }
+    }
+    fixture.finish().await?;
+    ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
     println!("no differences");
     Ok(())
 }

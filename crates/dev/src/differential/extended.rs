@@ -17,7 +17,7 @@ type ConversionError = Box<dyn Error + Send + Sync>;
 
 /// A parameter of any type. Like most drivers, the test sends integers in binary format.
 #[derive(Debug, PartialEq)]
-struct Parameter<'a>(&'a str);
+pub(super) struct Parameter<'a>(pub(super) &'a str);
 
 /// A value of any type in binary format.
 struct Value<'a>(&'a [u8]);
@@ -41,7 +41,7 @@ pub(super) async fn send(client: &Client, sql: &str) -> Result<Outcome, tokio_po
     Ok(outcome)
 }
 
-fn extract_parameters(mut rest: &str) -> (String, Vec<Parameter<'_>>) {
+pub(super) fn extract_parameters(mut rest: &str) -> (String, Vec<Parameter<'_>>) {
     let (mut sql, mut parameters) = (String::new(), Vec::new());
     while let Some((before, literal)) = rest.split_once(PARAMETER_START)
         && let Some((value, after)) = literal.split_once('\'')

@@ -159,6 +159,12 @@ impl Harness {
 }
 
 async fn start_cluster(binary: &Binary, nodes: u16, bin_dir: &Path) -> Cluster {
+    let cluster = lay_out_cluster(binary, nodes, bin_dir);
+    cluster.start().await;
+    cluster
+}
+
+pub(super) fn lay_out_cluster(binary: &Binary, nodes: u16, bin_dir: &Path) -> Cluster {
     let cluster = binary.lay_out(nodes);
     // With the default binaries, the fixture copies a template instead of running initdb.
     if !crate::postgres::programs(None).is_ok_and(|default| default == bin_dir) {
@@ -166,6 +172,5 @@ async fn start_cluster(binary: &Binary, nodes: u16, bin_dir: &Path) -> Cluster {
             node.configure("postgres.bin_dir", bin_dir.display().to_string());
         }
     }
-    cluster.start().await;
     cluster
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use reqwest::Method;
 use serde_json::Value;
 
-use super::sandbox;
+use super::{reference, sandbox};
 use crate::client::{Server, Session};
 
 const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,13 +27,37 @@ pub(super) struct Member {
     pub(super) name: String,
     /// The superuser's login at the write endpoint.
     pub(super) write_endpoint: Server,
+    /// The superuser's login at the node's server.
+    pub(super) server: Server,
+    pub(super) read_port: u16,
+    pub(super) split_port: Option<u16>,
     http_port: u16,
     session: Session,
 }
 
 impl Member {
+    /// Connects to the nodes of the cluster in the directory `data`, which must run this version of PostgreSQL.
+    pub(super) async fn connect_all(data: &Path, major_version: u32) -> Result<Vec<Self>> {
+        let mut members = Vec::new();
+        let entries = fs::read_dir(data);
+        for entry in entries.with_context(|| format!("could not read {}", data.display()))? {
+            let directory = entry?.path();
+            if directory.join("agent.toml").is_file() {
+                members.push(Self::connect(&directory).await?);
+            }
+        }
+        ensure!(members.len() > 1, "{} does not contain two or more nodes", data.display());
+        members.sort_by_key(|member| member.id);
+        let version = reference::major_version(&members[0].server).await?;
+        ensure!(
+            version == major_version,
+            "the cluster runs PostgreSQL {version}, but the plain server runs {major_version}; specify --bin-dir"
+        );
+        Ok(members)
+    }
+
     /// Connects to the node whose `agent.toml` is in `directory`.
-    pub(super) async fn connect(directory: &Path) -> Result<Self> {
+    async fn connect(directory: &Path) -> Result<Self> {
         let read = |name: &str| {
             let path = directory.join(name);
             fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))
@@ -52,10 +76,13 @@ impl Member {
         };
         let id = config["node"]["id"].as_i64().context("node.id is not set")?;
         let name = format!("node {id}");
-        let session = superuser(&name, port("postgres", "port")?).try_session().await?;
+        let server = superuser(&name, port("postgres", "port")?);
+        let session = server.try_session().await?;
         session.batch_execute(include_str!("sql/inspection.sql")).await?;
         let write_endpoint = superuser("the write endpoint", port("router", "write_listen")?);
-        Ok(Self { id, name, write_endpoint, http_port: port("http", "raft")?, session })
+        let (read_port, http_port) = (port("router", "read_listen")?, port("http", "raft")?);
+        let split_port = port("router", "split_listen").ok();
+        Ok(Self { id, name, write_endpoint, server, read_port, split_port, http_port, session })
     }
 
     pub(super) async fn query(&self, sql: &str) -> Result<Vec<String>> {

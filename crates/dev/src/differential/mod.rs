@@ -6,9 +6,10 @@
 //! quarantine, resolve or repair anything.
 //!
 //! A second grammar generates scenarios with sharded tables, in which the cluster may refuse the statements that the
-//! manual lists.
+//! manual lists. [`clients`] interleaves several sessions on a small connection pool.
 
 mod campaign;
+pub mod clients;
 mod command;
 mod execution;
 mod extended;

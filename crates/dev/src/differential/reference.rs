@@ -9,7 +9,8 @@ use super::script::{Script, Step};
 use crate::client::Server;
 use crate::postgres::Postgres;
 
-const SETTINGS: &str = "fsync = off\nsynchronous_commit = off\nfull_page_writes = off\njit = off";
+pub(super) const SETTINGS: &str =
+    "fsync = off\nsynchronous_commit = off\nfull_page_writes = off\njit = off";
 
 /// A step with the plain server's response.
 #[derive(Clone, Debug)]

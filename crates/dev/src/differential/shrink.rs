@@ -17,42 +17,63 @@ const GROUPS: [&[&str]; 7] = [
     &["insert"],
 ];
 
+/// Failing steps of any kind, and the test that a subsequence must still fail.
+pub(super) struct Shrinker<T, F> {
+    pub(super) steps: Vec<T>,
+    pub(super) deadline: Instant,
+    pub(super) fails: F,
+}
+
+impl<T: Clone, F: AsyncFnMut(Vec<T>) -> Result<bool>> Shrinker<T, F> {
+    /// Removes the selected steps if the others still fail.
+    pub(super) async fn try_removing(
+        &mut self,
+        is_removed: impl Fn(usize, &T) -> bool,
+    ) -> Result<()> {
+        let kept = self.steps.iter().enumerate().filter(|(index, step)| !is_removed(*index, step));
+        let candidate: Vec<T> = kept.map(|(_, step)| step.clone()).collect();
+        if candidate.len() < self.steps.len()
+            && Instant::now() < self.deadline
+            && (self.fails)(candidate.clone()).await?
+        {
+            self.steps = candidate;
+        }
+        Ok(())
+    }
+
+    /// Removes ever shorter ranges, until no single step can be removed or the deadline passes.
+    pub(super) async fn minimize(mut self) -> Result<Vec<T>> {
+        let mut size = self.steps.len();
+        loop {
+            let length = self.steps.len();
+            size = size.min(length).div_ceil(2).max(1);
+            // Backwards, because later statements depend on earlier ones.
+            for start in (0..length).step_by(size).rev() {
+                self.try_removing(|index, _| (start..start + size).contains(&index)).await?;
+            }
+            if size == 1 && self.steps.len() == length {
+                return Ok(self.steps);
+            }
+        }
+    }
+}
+
 /// Removes steps for as long as the script still `fails`, until no single step can be removed or `deadline` passes.
 pub(super) async fn shrink(
-    mut script: Script,
+    script: Script,
     deadline: Instant,
     mut fails: impl AsyncFnMut(&Script) -> Result<bool>,
 ) -> Result<Script> {
-    let mut try_removing =
-        async |script: &mut Script, is_removed: &dyn Fn(usize, &Step) -> bool| {
-            let kept = script.steps.iter().enumerate().filter(|(i, step)| !is_removed(*i, step));
-            let candidate = Script { steps: kept.map(|(_, step)| step.clone()).collect() };
-            let accepted =
-                candidate != *script && Instant::now() < deadline && fails(&candidate).await?;
-            if accepted {
-                *script = candidate;
-            }
-            anyhow::Ok(accepted)
-        };
-    try_removing(&mut script, &|_, step| *step == Step::Switchover).await?;
-    try_removing(&mut script, &|_, step| *step == Step::Compare).await?;
-    let last = script.steps.len().saturating_sub(1);
-    try_removing(&mut script, &|index, step| index < last && step.is_read()).await?;
+    let fails = async |steps: Vec<Step>| fails(&Script { steps }).await;
+    let mut shrinker = Shrinker { steps: script.steps, deadline, fails };
+    shrinker.try_removing(|_, step| *step == Step::Switchover).await?;
+    shrinker.try_removing(|_, step| *step == Step::Compare).await?;
+    let last = shrinker.steps.len().saturating_sub(1);
+    shrinker.try_removing(|index, step| index < last && step.is_read()).await?;
     for group in GROUPS {
-        try_removing(&mut script, &|_, step| starts_with_any(step, group)).await?;
+        shrinker.try_removing(|_, step| starts_with_any(step, group)).await?;
     }
-    let mut size = script.steps.len();
-    loop {
-        let length = script.steps.len();
-        size = size.min(length).div_ceil(2).max(1);
-        // Backwards, because later statements depend on earlier ones.
-        for start in (0..length).step_by(size).rev() {
-            try_removing(&mut script, &|index, _| (start..start + size).contains(&index)).await?;
-        }
-        if size == 1 && script.steps.len() == length {
-            return Ok(script);
-        }
-    }
+    Ok(Script { steps: shrinker.minimize().await? })
 }
 
 fn starts_with_any(step: &Step, words: &[&str]) -> bool {

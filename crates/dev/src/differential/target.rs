@@ -4,11 +4,10 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use tokio::sync::{RwLock, RwLockReadGuard};
@@ -38,26 +37,12 @@ pub(super) struct Target {
 impl Target {
     /// Connects to the cluster in the directory `data`, and installs the role and the extensions.
     pub(super) async fn connect(data: &Path, major_version: u32) -> Result<Self> {
-        let mut members = Vec::new();
-        let entries = fs::read_dir(data);
-        for entry in entries.with_context(|| format!("could not read {}", data.display()))? {
-            let directory = entry?.path();
-            if directory.join("agent.toml").is_file() {
-                members.push(Member::connect(&directory).await?);
-            }
-        }
-        ensure!(members.len() > 1, "{} does not contain two or more nodes", data.display());
-        members.sort_by_key(|member| member.id);
+        let members = Member::connect_all(data, major_version).await?;
         for member in &members {
             let is_empty = member.query("execute quarantine_ids").await?.is_empty();
             ensure!(is_empty, "{} has quarantined changes; retry or skip them first", member.name);
         }
         let superuser = &members[0].write_endpoint;
-        let version = reference::major_version(superuser).await?;
-        ensure!(
-            version == major_version,
-            "the cluster runs PostgreSQL {version}, but the plain server runs {major_version}; specify --bin-dir"
-        );
         superuser.try_rows(UNINSTALL).await?;
         let application = reference::install(superuser).await?;
         let control = superuser.try_session().await?;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use synapsedb_dev::differential::generator::{Grammar, Storage};
-use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom};
+use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom, clients};
 use synapsedb_dev::postgres::programs;
 
 use crate::{NOTICED, binary};
@@ -62,6 +62,27 @@ async fn generated_statements_on_sharded_tables_match_a_plain_server() {
     );
     let failure = harness.replay(&script).await.unwrap().unwrap();
     assert!(failure.detail.starts_with("select current_setting"), "{failure}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interleaved_clients_match_their_own_direct_connections() {
+    let (grammar, bin_dir) = (clients::Grammar::built_in().unwrap(), programs(None).unwrap());
+    let deployment = Deployment::Temporary(binary(), 3);
+    let fixture = clients::Fixture::start(deployment, &bin_dir, grammar.schema()).await.unwrap();
+    let summary =
+        clients::run_seeds(&campaign(1, STATEMENTS), &fixture, &grammar, 4).await.unwrap();
+    assert!(summary.failed_seeds.is_empty(), "{summary}");
+    assert!(summary.steps() >= STATEMENTS && summary.errors() < summary.steps() / 3, "{summary}");
+
+    // The test must notice differences in responses and in stored rows. The ports differ by design.
+    for sql in ["show port", "insert into journal (note) values (current_setting('port'))"] {
+        let cause = format!("pool 1\n1: \\connect write app\n1: {sql}\n");
+        let text = cause.replace("app\n", "app\n2: \\connect read app\n2: select 1\n");
+        let schedule = clients::Schedule::parse(&text).unwrap();
+        let difference = clients::replay(&fixture, &schedule).await.unwrap().unwrap();
+        let shrunk = clients::shrink(&fixture, difference, NOTICED).await.unwrap();
+        assert_eq!(shrunk.schedule.to_string(), cause, "{}", shrunk.failure);
+    }
 }
 
 fn campaign(seed: u64, statements: usize) -> Campaign {

@@ -6,7 +6,8 @@
 mod expansion;
 mod rules;
 mod scenario;
-mod template;
+pub(super) mod template;
 
 pub use rules::{Grammar, Storage};
+pub(super) use scenario::draw;
 pub use scenario::generate;

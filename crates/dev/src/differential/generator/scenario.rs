@@ -216,7 +216,7 @@ fn returns_rows(sql: &str) -> bool {
 }
 
 /// Removes and returns an item, with a probability that is proportional to its weight.
-fn draw<T>(chance: &mut Chance, items: &mut Vec<(u64, T)>) -> Option<T> {
+pub(crate) fn draw<T>(chance: &mut Chance, items: &mut Vec<(u64, T)>) -> Option<T> {
     let point = chance.below(items.iter().map(|(weight, _)| weight).sum());
     let mut sum = 0;
     let index = items.iter().position(|(weight, _)| {

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 
 /// The contents of `${…}`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Placeholder<'a> {
+pub(crate) enum Placeholder<'a> {
     /// `a | b`
     Alternatives(Vec<&'a str>),
     /// `1..9`
@@ -16,7 +16,7 @@ pub(super) enum Placeholder<'a> {
 }
 
 /// Splits a template into the text before its first placeholder, the placeholder and the rest.
-pub(super) fn split(template: &str) -> Result<Option<(&str, Placeholder<'_>, &str)>> {
+pub(crate) fn split(template: &str) -> Result<Option<(&str, Placeholder<'_>, &str)>> {
     let Some((before, rest)) = template.split_once("${") else { return Ok(None) };
     let (mut depth, mut start, mut end) = (0, 0, None);
     let mut alternatives = Vec::new();
