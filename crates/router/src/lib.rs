@@ -174,6 +174,7 @@ impl Environment {
 /// An address cannot be bound, for instance because another program has taken the port; names the endpoint, the
 /// address and what to do. Or a file of the configuration cannot be used; names it.
 pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>> {
+    config.validate_hba()?;
     let mut registry = Registry::default();
     let count = task::workers(&config);
     let mut listeners = Vec::with_capacity(count);
@@ -252,5 +253,6 @@ fn serve_peers(overview: &Arc<Overview>, workers: &Arc<Workers>) {
         route::terminations::serve(&overview.cluster);
         stats::serve(overview, peers);
         session::drop_database::serve(workers, peers);
+        servers::connection_limits::serve(workers, peers);
     }
 }

@@ -44,13 +44,15 @@ pub(crate) enum RefusalReason {
     /// The server refused the login: no such database, for instance.
     Server,
     Password,
+    /// `router.hba` does not admit the client.
+    HostRule,
     /// The client left before it was in.
     Gone,
     Draining,
 }
 
 impl RefusalReason {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::TooManyStartups,
         Self::TooManyClients,
         Self::Slow,
@@ -60,11 +62,12 @@ impl RefusalReason {
         Self::ServerNotNow,
         Self::Server,
         Self::Password,
+        Self::HostRule,
         Self::Gone,
         Self::Draining,
     ];
 
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::TooManyStartups => "too_many_startups",
             Self::TooManyClients => "too_many_clients",
@@ -75,6 +78,7 @@ impl RefusalReason {
             Self::ServerNotNow => "server_not_now",
             Self::Server => "server",
             Self::Password => "password",
+            Self::HostRule => "hba",
             Self::Gone => "gone",
             Self::Draining => "draining",
         }
@@ -235,6 +239,7 @@ impl Metrics {
             | RefusalReason::ServerNotNow
             | RefusalReason::Server
             | RefusalReason::Password
+            | RefusalReason::HostRule
             | RefusalReason::Draining => &self.denied,
         };
         counter[endpoint as usize].fetch_add(1, Ordering::Relaxed);

@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::config::{CONSOLE_DATABASE, Config, Endpoint, PoolMode};
+use crate::login::capacity::Capacity;
 use crate::login::{self, Acceptor, LoginOutcome};
 use crate::metrics::RefusalReason;
 use crate::monitoring::Overview;
@@ -92,6 +93,7 @@ impl Task {
     /// A thread cannot be made, or a worker cannot begin. What goes wrong with one session ends that session.
     pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
         let WorkerResources { overview, dialer, listeners, commands } = self.0;
+        Capacity::of(&overview.config()).warn_if_reduced(&overview.config());
         let shared =
             SharedState { overview: Arc::clone(&overview), dialer, running: Arc::default() };
         let mut ends = Vec::with_capacity(commands.len());
@@ -301,6 +303,7 @@ impl Thread {
     /// Takes clients in.
     async fn accept(&self, endpoint: Endpoint, listener: &Listener) {
         loop {
+            self.acceptor.wait_for_slot().await;
             match listener.accept().await {
                 Ok(stream) => self.begin(endpoint, stream),
                 Err(error) => {
@@ -323,8 +326,7 @@ impl Thread {
 
     /// A client is a task of its own until it is a session, which is another.
     fn begin(&self, endpoint: Endpoint, stream: Tcp) {
-        let config = self.worker().config();
-        let Some(starting) = self.acceptor.admission.startups.take(config.startups_max) else {
+        let Some(starting) = self.acceptor.take_slot() else {
             self.shared.overview.metrics.refused(endpoint, RefusalReason::TooManyStartups);
             return;
         };
@@ -421,6 +423,7 @@ impl Thread {
     fn sweep(&self) {
         let (servers, cluster) = (&self.worker().servers, &self.worker().routes.cluster);
         let idle_max = Duration::from_millis(servers.config().server_idle_timeout_ms);
+        login::revocation::check_roles(&self.acceptor);
         self.sweeps.set((self.sweeps.get() + 1) % SWEEPS_OF_PERIOD);
         for account in servers.accounts() {
             let is_unused = account.clients.get() == 0
@@ -436,9 +439,6 @@ impl Thread {
             let least = connections_min(servers, &account);
             for pool in account.pools() {
                 pool.sweep(idle_max, least);
-                if is_unused {
-                    pool.require_role_check(CLIENTLESS_MAX);
-                }
                 pool.sweep_listener();
             }
             self.fill_pools(&account);

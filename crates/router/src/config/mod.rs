@@ -4,8 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
+use synapsedb_core::hba::Rules;
 use synapsedb_pg::tls::SslMode;
 
 pub(crate) mod pools;
@@ -39,11 +41,13 @@ pub struct Config {
     /// Load balancers, as addresses or networks: what they say of a client's address by the PROXY protocol is believed.
     #[serde(deserialize_with = "networks")]
     pub proxy_protocol_from: Vec<IpNet>,
+    /// Host-based authentication rules of the endpoints, as lines of `pg_hba.conf`. An empty list admits every client.
+    pub hba: Vec<String>,
     /// Sessions at once on this agent, all endpoints together; one more is refused with 53300.
     pub clients_max: usize,
     /// Clients of one role at once on this agent; one more is refused with 53300. 0 for no limit.
     pub user_clients_max: usize,
-    /// Connections at once that have not said yet who they are; one more is closed without an answer.
+    /// Connections that may take `startup_timeout_ms` for their startup packet. Further ones must send it promptly.
     pub startups_max: usize,
     /// From accept to a complete startup packet, TLS included.
     pub startup_timeout_ms: u64,
@@ -136,6 +140,7 @@ impl Default for Config {
             fetch_rows_max: 100_000,
             enforce_fetch_rows_max: false,
             proxy_protocol_from: Vec::new(),
+            hba: Vec::new(),
             clients_max: 2_000,
             user_clients_max: 0,
             startups_max: 256,
@@ -195,6 +200,11 @@ impl Config {
     pub fn client_revocations(&self) -> Option<&Path> {
         let file = self.tls_client_crl_file.as_path();
         (!file.as_os_str().is_empty()).then_some(file)
+    }
+
+    /// Fails with the first invalid line of `hba`.
+    pub(crate) fn validate_hba(&self) -> anyhow::Result<()> {
+        Rules::parse(&self.hba).map(drop).map_err(|error| anyhow!("router.hba: {error}"))
     }
 
     /// The endpoints that an agent has.

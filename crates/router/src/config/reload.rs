@@ -117,6 +117,7 @@ impl Reloader {
         let read_again = Arc::clone(&self.read_again);
         let read = tokio::task::spawn_blocking(move || read_again());
         let (read, others) = read.await.context("could not reload the configuration file")??;
+        read.validate_hba()?;
         let (config, mut reloaded) = merge(&self.config.load(), &read)?;
         reloaded.waiting.extend(others);
         self.config.0.store(Arc::new(config));

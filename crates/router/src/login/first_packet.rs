@@ -5,6 +5,7 @@ use synapsedb_pg::wire::startup as wire;
 pub(crate) use synapsedb_pg::wire::startup::FirstPacket;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use crate::config::CONSOLE_DATABASE;
 use crate::session::startup_settings::{self, StartupSettings};
 
 /// Length and code: nothing shorter is a first packet.
@@ -113,6 +114,14 @@ impl StartupPacket {
             parameters.into_iter().partition(|(name, _)| name.starts_with("_pq_."));
         let protocol_options = options.into_iter().map(|(name, _)| name).collect();
         let settings = startup_settings::take(&mut parameters);
+        // PostgreSQL uses the last occurrence, and the router must check the same value.
+        for key in ["user", "database", "replication"] {
+            let mut remaining = parameters.iter().filter(|(name, _)| name == key).count();
+            parameters.retain(|(name, _)| {
+                remaining -= usize::from(name == key);
+                name != key || remaining == 0
+            });
+        }
         for (name, value) in &mut parameters {
             while value.len() > NAME_BYTES_MAX && matches!(name.as_str(), "user" | "database") {
                 value.pop();
@@ -139,10 +148,25 @@ impl StartupPacket {
 
     /// Whether it wants a replication session.
     pub(crate) fn replicates(&self) -> bool {
-        !matches!(
-            self.parameter("replication"),
-            None | Some("false" | "off" | "no" | "0" | "f" | "n" | "of")
-        )
+        // PostgreSQL accepts any unique prefix of a Boolean value, in any case.
+        let value = self.parameter("replication").unwrap_or("off").to_ascii_lowercase();
+        !["false", "off", "no", "0"].iter().any(|word| word.starts_with(&value))
+    }
+
+    /// Whether it requests physical replication, which connects to no database.
+    pub(crate) fn is_physical_replication(&self) -> bool {
+        self.replicates()
+            && self.parameter("replication") != Some("database")
+            && self.database() != CONSOLE_DATABASE
+    }
+
+    /// The role; empty if the packet names none.
+    pub(crate) fn user(&self) -> &str {
+        self.parameter("user").unwrap_or_default()
+    }
+
+    pub(crate) fn database(&self) -> &str {
+        self.parameter("database").unwrap_or(self.user())
     }
 }
 

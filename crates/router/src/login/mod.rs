@@ -1,23 +1,30 @@
 //! Client login, from the first byte to an established session: encryption, authentication and admission.
 
 pub(crate) mod cancel;
+pub(crate) mod capacity;
 pub(crate) mod certificates;
 mod first_connection;
 mod first_packet;
+mod host_rules;
 pub(crate) mod limits;
+mod overflow;
 mod permission;
 mod proxy_protocol;
+pub(crate) mod revocation;
+mod role_lookup;
 pub(crate) mod roles;
 mod tls;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use synapsedb_cluster::audit;
 use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
 use synapsedb_cluster::tls::clients::LoadedCertificate;
+use synapsedb_core::hba;
 use synapsedb_pg::scram::{Keys, ScramError, ServerExchange, Verifier};
 use synapsedb_pg::wire::startup as wire;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -34,17 +41,24 @@ use crate::session::worker::Worker;
 use crate::session::{Greeting, Session};
 use crate::wire::event_loop::Tcp;
 use crate::wire::listen;
-use crate::wire::messages::{Failure, split_text, violation};
+use crate::wire::messages::{Failure, HEADER_BYTES, error_field, split_text, violation};
 use crate::wire::socket::Socket;
+use capacity::Capacity;
 use certificates::Certificates;
 use first_packet::{FirstPacket, StartupError, StartupPacket};
+use host_rules::HostRules;
 use limits::{ClientCounts, ClientSlot, Slot, Slots};
-use roles::{Role, Roles};
+use overflow::{Overflow, StartupSlot};
+use revocation::RoleChecks;
+use role_lookup::{RoleLookup, Roles};
+use roles::Role;
 
 /// A client may ask for GSSAPI, then for TLS, and must then begin.
 const FIRST_PACKETS_MAX: usize = 3;
 /// The longest message of a SASL exchange.
 const SASL_BYTES_MAX: usize = 2_048;
+/// If a client takes longer to prove its password, its role is looked up again.
+const LOOKUP_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// What all workers of this agent know of the clients that come in.
 pub(crate) struct Admission {
@@ -54,7 +68,10 @@ pub(crate) struct Admission {
     pub(crate) clients: Slots,
     /// For connections that have not said yet who they are.
     pub(crate) startups: Slots,
+    overflow: Overflow,
+    cancels: Slots,
     counts: ClientCounts,
+    failed_logins: audit::Limiter,
     /// For trying and testing: who has the password that everybody knows is not asked for it.
     development: bool,
     /// Makes up the salt of a role that does not exist, so that it looks like one that does.
@@ -69,7 +86,10 @@ impl Admission {
             development,
             clients: Slots::default(),
             startups: Slots::default(),
+            overflow: Overflow::default(),
+            cancels: Slots::default(),
             counts: ClientCounts::default(),
+            failed_logins: audit::Limiter::default(),
             mock_secret: rand::random(),
         }
     }
@@ -93,13 +113,20 @@ pub(crate) struct Acceptor {
     pub(crate) worker: Rc<Worker>,
     pub(crate) admission: Arc<Admission>,
     roles: Roles,
+    role_checks: RoleChecks,
+    host_rules: HostRules,
 }
 
 impl Acceptor {
     pub(crate) fn new(worker: Rc<Worker>, admission: Arc<Admission>) -> Self {
-        let local = worker.routes.cluster.local.as_ref();
-        let roles = Roles::new(local.map(|local| local.control.clone()));
-        Self { worker, admission, roles }
+        let roles = Roles::new(Rc::clone(&worker.routes));
+        Self {
+            worker,
+            admission,
+            roles,
+            role_checks: RoleChecks::default(),
+            host_rules: HostRules::default(),
+        }
     }
 }
 
@@ -109,40 +136,53 @@ pub(crate) async fn come_in(
     acceptor: Rc<Acceptor>,
     endpoint: Endpoint,
     stream: Tcp,
-    starting: Slot,
+    starting: StartupSlot,
 ) -> Option<LoginOutcome> {
     let worker = &acceptor.worker;
     if let Err(error) = listen::tune(&stream, worker.config().keepalive_ms) {
         tracing::debug!(endpoint = endpoint.name(), "client disconnected immediately: {error}");
         return None;
     }
-    let patience = Duration::from_millis(worker.config().startup_timeout_ms);
-    let greeted = async {
+    let startup_timeout = Duration::from_millis(worker.config().startup_timeout_ms);
+    let negotiate = async |stream: Tcp| {
         let (stream, from) = identify(worker, endpoint, stream).await?;
         Some((greet(&acceptor, endpoint, stream).await?, from))
     };
-    let Ok(greeted) = timeout(patience, greeted).await else {
-        // As PostgreSQL does: a client that takes so long to say who it is is told nothing.
-        worker.servers.metrics.refused(endpoint, RefusalReason::Slow);
-        return None;
+    // An overflow slot is not kept while a client delays closing its connection.
+    let (negotiated, starting, farewell) = match starting {
+        StartupSlot::Regular(slot) => {
+            // As in PostgreSQL, a client that exceeds the timeout receives no message.
+            let negotiated = timeout(startup_timeout, negotiate(stream)).await;
+            (negotiated.map_err(|_| RefusalReason::Slow), slot, worker.farewell())
+        }
+        StartupSlot::Overflow(slot) => {
+            let negotiated = Box::pin(acceptor.admission.overflow.serve(stream, negotiate)).await;
+            (negotiated.ok_or(RefusalReason::TooManyStartups), slot, Duration::ZERO)
+        }
     };
-    let (((client, shown), first), from) = greeted?;
+    let negotiated = negotiated.inspect_err(|why| worker.servers.metrics.refused(endpoint, *why));
+    let (((client, shown), first), from) = negotiated.ok()??;
     match first {
         InitialRequest::Cancel { pid, key } => {
-            drop(starting);
+            let max = Capacity::of(&worker.config()).cancels;
+            let _slot = acceptor.admission.cancels.take(max).unwrap_or(starting);
             cancel::pass_on(worker, pid, key).await;
-            client.part(b"", worker.farewell()).await;
+            client.part(b"", farewell).await;
             None
         }
         InitialRequest::Session(startup) => {
-            let arrival =
-                PendingClient { acceptor: Rc::clone(&acceptor), endpoint, client, shown, from };
-            let welcomed = timeout(patience, arrival.welcome(startup)).await;
-            drop(starting);
-            welcomed.unwrap_or_else(|_| {
-                worker.servers.metrics.refused(endpoint, RefusalReason::Slow);
-                None
-            })
+            let acceptor = Rc::clone(&acceptor);
+            let pending = PendingClient { acceptor, endpoint, client, shown, from, detail: None };
+            match pending.slot() {
+                Ok(slot) => {
+                    drop(starting);
+                    pending.welcome(startup, slot, startup_timeout).await
+                }
+                Err(refusal) => {
+                    pending.refuse(&startup, refusal, farewell).await;
+                    None
+                }
+            }
         }
     }
 }
@@ -264,6 +304,10 @@ impl Refusal {
     }
 }
 
+fn wrong_password(user: &str) -> Refusal {
+    Refusal::new(RefusalReason::Password, &LoginFailure::wrong_password(user).failure)
+}
+
 fn gone(_: std::io::Error) -> Refusal {
     Refusal { why: RefusalReason::Gone, last: Bytes::new() }
 }
@@ -292,109 +336,198 @@ struct PendingClient {
     /// The certificate that it was shown.
     shown: Option<Arc<LoadedCertificate>>,
     from: Option<SocketAddr>,
+    /// The cause of a refusal, for the log only.
+    detail: Option<String>,
 }
 
 impl PendingClient {
     /// Makes it a session, or tells it why not.
-    async fn welcome(mut self, startup: StartupPacket) -> Option<LoginOutcome> {
-        match self.admit(&startup).await {
-            Ok(admitted) => Some(self.begin(&startup, admitted)),
-            Err(refusal) => {
-                let worker = &self.acceptor.worker;
-                worker.servers.metrics.refused(self.endpoint, refusal.why);
-                self.client.part(&refusal.last, worker.farewell()).await;
-                None
-            }
-        }
+    async fn welcome(
+        mut self,
+        startup: StartupPacket,
+        slot: Slot,
+        time_limit: Duration,
+    ) -> Option<LoginOutcome> {
+        let refusal = match timeout(time_limit, self.admit(&startup, slot)).await {
+            Ok(Ok(admitted)) => return Some(self.begin(&startup, admitted)),
+            Ok(Err(refusal)) => refusal,
+            Err(_) => Refusal { why: RefusalReason::Slow, last: Bytes::new() },
+        };
+        // The connection needs a slot for as long as it is open.
+        let Acceptor { worker, admission, .. } = &*self.acceptor;
+        let slot = admission.startups.take(Capacity::of(&worker.config()).startups);
+        let farewell = if slot.is_some() { worker.farewell() } else { Duration::ZERO };
+        self.refuse(&startup, refusal, farewell).await;
+        None
     }
 
-    async fn admit(&mut self, startup: &StartupPacket) -> Result<AdmittedClient, Refusal> {
-        self.acceptor.admission.check_encryption(&self.client)?;
-        let user = startup.parameter("user").ok_or_else(|| {
-            let message = "no PostgreSQL user name specified in startup packet".to_owned();
-            let failure = Failure { sqlstate: "28000", message, hint: String::new() };
-            Refusal::new(RefusalReason::Malformed, &failure)
-        })?;
-        let database = startup.parameter("database").unwrap_or(user);
-        let slot = self.slot(startup)?;
-        self.refuse_the_agents_role(user)?;
+    /// Counts and logs a failed login, and closes the connection.
+    async fn refuse(self, startup: &StartupPacket, refusal: Refusal, farewell: Duration) {
+        self.acceptor.worker.servers.metrics.refused(self.endpoint, refusal.why);
+        // psql disconnects in order to prompt for the password.
+        if refusal.why != RefusalReason::Gone {
+            // The message is omitted, because it can quote a startup option that contains a secret.
+            let error = refusal.last.get(HEADER_BYTES..).unwrap_or_default();
+            let entry = audit::Entry::new("login failed")
+                .field("role", startup.user())
+                .field("database", startup.database())
+                .optional("address", self.from.map(|from| from.ip().to_canonical()))
+                .field("endpoint", self.endpoint.name())
+                .field("reason", refusal.why.name())
+                .optional("sqlstate", error_field(error, b'C'))
+                .optional("detail", self.detail.as_ref());
+            self.acceptor.admission.failed_logins.log(entry);
+        }
+        self.client.part(&refusal.last, farewell).await;
+    }
+
+    async fn admit(
+        &mut self,
+        startup: &StartupPacket,
+        slot: Slot,
+    ) -> Result<AdmittedClient, Refusal> {
+        let (user, database) = (startup.user(), startup.database());
         let worker = Rc::clone(&self.acceptor.worker);
-        tls::check(&worker.config(), &self.client, user)
-            .map_err(|failure| Refusal::new(RefusalReason::Password, &failure))?;
-        let until = tokio::time::Instant::now() + worker.config().node_wait(self.endpoint);
-        let role = loop {
-            match self.acceptor.roles.look_up(&worker.routes.cluster, user, database).await {
-                // The server of a drained node is expected back.
-                Err(_)
-                    if worker.routes.cluster.is_in_maintenance()
-                        && tokio::time::Instant::now() < until =>
-                {
-                    tokio::time::sleep(Duration::from_millis(worker.config().retry_ms)).await;
-                }
-                role => break role,
-            }
-        };
-        let role = role.map_err(|why| {
-            let failure = Failure {
-                sqlstate: "57P03",
-                message: format!("could not verify the password of role \"{user}\": {why}"),
-                hint: "The local PostgreSQL server of this agent is not responding. Try again shortly."
-                    .to_owned(),
-            };
-            Refusal::new(RefusalReason::NoNode, &failure)
-        })?;
-        let keys = self.authenticate(startup, user, role.as_ref()).await?;
+        let (lookup, keys) = self.verify_identity(startup).await?;
+        let role = lookup.role().ok_or_else(|| wrong_password(user))?;
         startup_settings::check(&startup.settings, self.endpoint)
             .map_err(|failure| Refusal::new(RefusalReason::Malformed, &failure))?;
         if database == CONSOLE_DATABASE {
-            let may_change =
-                permission::may_use_console(&worker.routes.cluster, user, role.as_ref())?;
+            let may_change = permission::may_use_console(&worker.routes.cluster, user, Some(role))?;
             return Ok(AdmittedClient::Operator { user: user.to_owned(), may_change, slot });
         }
         if worker.servers.refuses(database) {
             return Err(Refusal::new(RefusalReason::Server, &permission::disabled(database)));
         }
-        let role = self.after_creation(user, database, role).await;
         let account = worker.servers.account(user, database);
+        revocation::check_current(&account, &lookup)?;
+        revocation::record_login(&worker, &account, &lookup);
         account.proved(keys);
         let counts = &self.acceptor.admission.counts;
-        let slot = counts.enter(&worker.config(), role.as_ref(), user, database, slot);
+        let slot = counts.enter(&worker.config(), Some(role), user, database, slot);
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
-        if let Some(role) = &role {
-            role.apply_to(&account);
-        }
-        let parameters = self.with_defaults(startup, database, role.as_ref());
-        let known = role.is_some_and(|role| role.may_login && role.may_connect);
+        let parameters = self.with_defaults(startup, database, Some(role));
         if account.is_held() && account.baseline(&parameters).is_none() {
             permission::wait_for_resume(&worker, &account).await?;
         }
         let wish = first_connection::ConnectionRequest {
             endpoint: self.endpoint,
             startup_settings: &startup.settings,
-            known,
+            known: lookup.roles().all(|role| role.may_login && role.may_connect),
             replicates: startup.replicates(),
         };
         let (baseline, greeting) =
             first_connection::find(&worker.routes, &account, &parameters, wish).await?;
+        // These checks come last, so that the client normally receives the server's own error.
+        permission::check_privileges(startup, role)?;
+        revocation::check_current(&account, &lookup)?;
         Ok(AdmittedClient::Client(Box::new(NewClient { account, baseline, greeting, slot })))
     }
 
-    /// A new database has a connection limit of 0 until this node has its contents. Returns the role as of then.
-    async fn after_creation(&self, user: &str, database: &str, role: Option<Role>) -> Option<Role> {
+    /// Checks the client's encryption, address, certificate and password.
+    async fn verify_identity(
+        &mut self,
+        startup: &StartupPacket,
+    ) -> Result<(Rc<RoleLookup>, Keys), Refusal> {
+        self.acceptor.admission.check_encryption(&self.client)?;
+        let user = startup.parameter("user").ok_or_else(|| {
+            let message = "no PostgreSQL user name specified in startup packet";
+            Refusal::new(RefusalReason::Malformed, &Failure::new("28000", message, ""))
+        })?;
+        self.refuse_the_agents_role(user)?;
+        self.check_host_rules(startup, None)?;
+        tls::check(&self.acceptor.worker.config(), &self.client, user)
+            .map_err(|failure| Refusal::new(RefusalReason::Password, &failure))?;
+        let lookup = self.look_up(startup).await?;
+        let looked_up = Instant::now();
+        let keys = self.authenticate(startup, user, lookup.role()).await?;
+        let has_waited = self.await_contents(startup.database(), &lookup).await;
+        if !has_waited && looked_up.elapsed() < LOOKUP_AGE_MAX {
+            return Ok((lookup, keys));
+        }
+        let current = self.look_up(startup).await?;
+        if current.verifier() != lookup.verifier() {
+            return Err(wrong_password(user));
+        }
+        Ok((current, keys))
+    }
+
+    /// Looks up the client's role, and applies the host rules to it.
+    async fn look_up(&mut self, startup: &StartupPacket) -> Result<Rc<RoleLookup>, Refusal> {
+        let (worker, user) = (&self.acceptor.worker, startup.user());
+        let until = Instant::now() + worker.config().node_wait(self.endpoint);
+        let lookup = loop {
+            match Box::pin(self.acceptor.roles.look_up(user, startup.database())).await {
+                // The server of a drained node is expected back.
+                Err(_) if worker.routes.cluster.is_in_maintenance() && Instant::now() < until => {
+                    tokio::time::sleep(Duration::from_millis(worker.config().retry_ms)).await;
+                }
+                lookup => break lookup,
+            }
+        };
+        let lookup = lookup.map_err(|why| {
+            let message = format!("could not verify the password of role \"{user}\": {why}");
+            let hint =
+                "The local PostgreSQL server of this agent is not responding. Try again shortly.";
+            Refusal::new(RefusalReason::NoNode, &Failure::new("57P03", message, hint))
+        })?;
+        self.detail = match (lookup.role(), lookup.verifier()) {
+            (None, _) => Some("role does not exist".to_owned()),
+            (Some(_), None) => Some("password is expired or not set".to_owned()),
+            (Some(_), Some(_)) => None,
+        };
+        self.check_host_rules(startup, Some(&lookup))?;
+        Ok(lookup)
+    }
+
+    /// Applies `router.hba`. Without a `lookup`, does nothing if the rules depend on memberships.
+    fn check_host_rules(
+        &mut self,
+        startup: &StartupPacket,
+        lookup: Option<&RoleLookup>,
+    ) -> Result<(), Refusal> {
+        let undecided = || {
+            let failure =
+                Failure::new("57P03", "could not evaluate router.hba", "Try again shortly.");
+            Refusal::new(RefusalReason::HostRule, &failure)
+        };
+        let rules = self
+            .acceptor
+            .host_rules
+            .get(&self.acceptor.worker.config().hba)
+            .ok_or_else(undecided)?;
+        if rules.is_empty() {
+            return Ok(());
+        }
+        let memberships = match (rules.needs_memberships(), lookup) {
+            (true, None) => return Ok(()),
+            (true, Some(lookup)) => lookup.memberships().ok_or_else(undecided)?,
+            (false, _) => &[],
+        };
+        let client = hba::Client {
+            address: self.from.ok_or_else(undecided)?.ip().to_canonical(),
+            is_tls: matches!(self.client, Socket::Tls(_)),
+            is_physical_replication: startup.is_physical_replication(),
+            database: startup.database(),
+            role: startup.user(),
+        };
+        host_rules::check(&rules, &client, memberships).map_err(|(failure, detail)| {
+            self.detail = Some(detail);
+            Refusal::new(RefusalReason::HostRule, &failure)
+        })
+    }
+
+    /// A new database has a connection limit of 0 until this node has its contents. Returns whether the client waited.
+    async fn await_contents(&self, database: &str, lookup: &RoleLookup) -> bool {
         let cluster = &self.acceptor.worker.routes.cluster;
-        if role
-            .as_ref()
-            .is_some_and(|role| role.database_connections_max == 0 && !role.is_superuser)
+        let is_closed = |role: &Role| role.database_connections_max == 0 && !role.is_superuser;
+        if lookup.role_on(cluster.own).is_some_and(is_closed)
             && let Some(additional) = cluster.additional(database)
         {
             additional.await_contents().await;
-            return Box::pin(self.acceptor.roles.look_up(cluster, user, database))
-                .await
-                .ok()
-                .flatten()
-                .or(role);
+            return true;
         }
-        role
+        false
     }
 
     /// The startup parameters with the defaults that the router determines at login.
@@ -444,22 +577,14 @@ impl PendingClient {
     }
 
     /// One of the `clients_max` slots.
-    fn slot(&self, startup: &StartupPacket) -> Result<Slot, Refusal> {
+    fn slot(&self) -> Result<Slot, Refusal> {
         let worker = &self.acceptor.worker;
         if worker.routes.cluster.draining.is_cancelled() {
             return Err(Refusal::new(RefusalReason::Draining, &draining()));
         }
-        let max = worker.config().clients_max;
-        self.acceptor.admission.clients.take(max).ok_or_else(|| {
-            tracing::debug!(user = startup.parameter("user"), "client limit reached");
-            let failure = Failure {
-                sqlstate: "53300",
-                message: format!(
-                    "sorry, too many clients already: this agent allows at most {max}"
-                ),
-                hint: "Close sessions that are not in use, or raise router.clients_max.".to_owned(),
-            };
-            Refusal::new(RefusalReason::TooManyClients, &failure)
+        let capacity = Capacity::of(&worker.config());
+        self.acceptor.admission.clients.take(capacity.clients).ok_or_else(|| {
+            Refusal::new(RefusalReason::TooManyClients, &capacity.exceeded(&worker.config()))
         })
     }
 
@@ -631,6 +756,10 @@ impl LoginFailure {
         if error.sqlstate() != "28P01" {
             return Self::malformed(&error.to_string());
         }
+        Self::wrong_password(user)
+    }
+
+    fn wrong_password(user: &str) -> Self {
         let message = format!("password authentication failed for user \"{user}\"");
         Self { failure: Failure { sqlstate: "28P01", message, hint: String::new() }, guess: true }
     }

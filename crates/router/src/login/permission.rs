@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::Refusal;
+use super::first_packet::StartupPacket;
 use super::roles::Role;
 use crate::config::CONSOLE_DATABASE as DATABASE;
 use crate::metrics::RefusalReason;
@@ -38,6 +39,18 @@ pub(crate) fn may_use_console(
     let hint = "Only superusers and the owner of the cluster's database can use the admin console. Members of \
          pg_monitor have read-only access.";
     Err(refused(format!("permission denied for database \"{DATABASE}\""), hint))
+}
+
+/// Checks `LOGIN` and `CONNECT`, which a server that lags behind may still grant.
+pub(super) fn check_privileges(startup: &StartupPacket, role: &Role) -> Result<(), Refusal> {
+    let (sqlstate, message) = if !role.may_login {
+        ("28000", format!("role \"{}\" is not permitted to log in", startup.user()))
+    } else if role.is_denied_database() && !startup.is_physical_replication() {
+        ("42501", format!("permission denied for database \"{}\"", startup.database()))
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(RefusalReason::Server, &Failure::new(sqlstate, message, "")))
 }
 
 /// An operator has closed the database to new clients.

@@ -1,28 +1,19 @@
-//! Looks up a role's password verifier and login privileges.
+//! Reads a role's password verifier and login privileges from the local server, also for other agents.
 
-use std::cell::RefCell;
-use std::collections::HashMap;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use serde::{Deserialize, Serialize};
-use synapsedb_cluster::gossip::{Facts, MemberState};
 use synapsedb_pg::client::{self, Client};
-use tokio::time::timeout;
+use tokio::sync::Mutex;
 
 use crate::route::cluster::Cluster;
-use crate::servers::account::Account;
+use crate::servers::account::identity::{NodeRole, oid_in};
+use crate::servers::trusted_login::ROLE_SERVICE;
 
-/// The service that looks up a role for a peer whose own server is down.
-const SERVICE: &str = "router.role";
-/// How long a peer may take to respond.
-const PEER_TIMEOUT: Duration = Duration::from_secs(3);
-/// More roles than this are not remembered for the time when the server is down.
-const REMEMBERED_MAX: usize = 10_000;
-/// How long a server is waited for that has failed: it may just be back.
-const FAILED_ASKED_FOR: Duration = Duration::from_millis(100);
+/// Planning the lookup would take longer than executing it.
+const SESSION_SETTINGS: [(&str, &str); 3] =
+    [("search_path", "pg_catalog"), ("plan_cache_mode", "force_generic_plan"), ("jit", "off")];
 
 /// A role, as far as its login goes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,13 +37,53 @@ pub(crate) struct Role {
     /// The `synapsedb.commit_scope` that the role or the database sets.
     #[serde(default)]
     pub(crate) commit_scope: Option<String>,
+    /// The roles that it is a direct or indirect member of. Older agents omit this field and the following ones.
+    #[serde(default)]
+    pub(crate) memberships: Option<Vec<String>>,
+    /// Its other attributes and its settings for all databases.
+    #[serde(default)]
+    role_digest: Option<String>,
+    /// Its settings in the database; `None` if the database does not exist.
+    #[serde(default)]
+    database_digest: Option<String>,
+    /// It is the bootstrap superuser or the agent's role, which are not replicated.
+    #[serde(default)]
+    pub(crate) is_local: bool,
 }
 
 impl Role {
-    /// Records the properties that concern the role's pools.
-    pub(crate) fn apply_to(&self, account: &Account) {
-        account.begins_with(&self.defaults);
-        account.is_limited.set(self.connections_max >= 0 || self.database_connections_max >= 0);
+    pub(super) fn identity(&self) -> Option<NodeRole> {
+        Some(NodeRole { oid: oid_in(&self.defaults)?, verifier: self.verifier.clone() })
+    }
+
+    /// Everything that a server evaluates only when a session starts. A `role` setting depends on the memberships.
+    pub(super) fn initial_state(&self) -> String {
+        format!("{} {} {:?}", self.defaults, self.is_superuser, self.memberships)
+    }
+
+    /// Whether the database exists and the role may not connect to it.
+    pub(super) fn is_denied_database(&self) -> bool {
+        !self.may_connect && self.database_digest.is_some()
+    }
+
+    /// Whether another node has the same definition, as far as both agents report it.
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
+        let is_detailed = self.role_digest.is_some() && other.role_digest.is_some();
+        self.verifier == other.verifier
+            && self.may_login == other.may_login
+            && self.connections_max == other.connections_max
+            && self.is_superuser == other.is_superuser
+            && (!is_detailed
+                || self.role_digest == other.role_digest && self.memberships == other.memberships)
+    }
+
+    /// The same for the role's privileges and settings in the database, if both nodes have the database.
+    pub(super) fn agrees_in_database(&self, other: &Self) -> bool {
+        self.database_digest.is_none()
+            || other.database_digest.is_none()
+            || self.database_digest == other.database_digest
+                && self.may_connect == other.may_connect
+                && self.database_connections_max == other.database_connections_max
     }
 }
 
@@ -65,101 +96,65 @@ pub(crate) enum LookupError {
     Query(#[from] synapsedb_pg::Error),
 }
 
-/// Looks up roles on the local server, or on another node while the local server is down.
-pub(crate) struct Roles {
-    catalog: Catalog,
-    /// As they were last seen, by role and database.
-    remembered: RefCell<HashMap<(String, String), Option<Role>>>,
-}
-
 /// A session that reads roles from the local server.
-struct Catalog {
+pub(super) struct Catalog {
     control: Option<synapsedb_pg::Config>,
     client: ArcSwapOption<Client>,
+    /// Keeps concurrent lookups from opening a session each.
+    connecting: Mutex<()>,
 }
 
 /// Serves role lookups for peers.
 pub(crate) fn serve(cluster: &Cluster) {
     let Some(peers) = &cluster.peers else { return };
-    let catalog = Arc::new(Catalog::new(cluster.local.as_ref().map(|local| local.control.clone())));
-    peers.serve_json(SERVICE, &catalog, |catalog, _, names: (String, String)| async move {
+    let catalog = Arc::new(Catalog::new(cluster));
+    peers.serve_json(ROLE_SERVICE, &catalog, |catalog, _, names: (String, String)| async move {
         catalog.read(&names.0, &names.1).await.map_err(|error| error.to_string())
     });
 }
 
-impl Roles {
-    /// `control` is how the agent's superuser reaches the server.
-    pub(crate) fn new(control: Option<synapsedb_pg::Config>) -> Self {
-        Self { catalog: Catalog::new(control), remembered: RefCell::default() }
+impl Catalog {
+    pub(super) fn new(cluster: &Cluster) -> Self {
+        let control = cluster.local.as_ref().map(|local| {
+            let mut control = synapsedb_pg::Config {
+                database: "postgres".to_owned(),
+                application_name: "synapsedb router".to_owned(),
+                ..local.control.clone()
+            };
+            control
+                .options
+                .extend(SESSION_SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            control
+        });
+        Self { control, client: ArcSwapOption::empty(), connecting: Mutex::default() }
     }
 
-    /// Returns the role from the local server, else from a peer, else as it was last seen; `None` if it does not exist.
-    ///
-    /// # Errors
-    /// The local server's error, if no peer responds and the role was never seen.
-    pub(crate) async fn look_up(
+    pub(super) fn disconnect(&self) {
+        self.client.store(None);
+    }
+
+    /// Returns `None` if the role does not exist.
+    pub(super) async fn read(
         &self,
-        cluster: &Cluster,
         user: &str,
         database: &str,
     ) -> Result<Option<Role>, LookupError> {
-        let key = (user.to_owned(), database.to_owned());
-        let mut asked = pin!(self.catalog.read(user, database));
-        let outcome = loop {
-            match timeout(FAILED_ASKED_FOR, &mut asked).await {
-                Ok(outcome) => break outcome,
-                Err(_) if cluster.server_has_failed(cluster.own) => {
-                    self.catalog.client.store(None);
-                    break Err(LookupError::Unresponsive);
-                }
-                Err(_) => {}
-            }
-        };
-        let outcome = match outcome {
-            Ok(role) => Ok(role),
-            Err(error) => from_peer(cluster, &key).await.ok_or(error),
-        };
-        match outcome {
-            Ok(role) => {
-                let mut remembered = self.remembered.borrow_mut();
-                if remembered.len() < REMEMBERED_MAX || remembered.contains_key(&key) {
-                    remembered.insert(key, role.clone());
-                }
-                Ok(role)
-            }
-            Err(error) => self.remembered.borrow().get(&key).cloned().ok_or(error),
-        }
-    }
-}
-
-impl Catalog {
-    fn new(control: Option<synapsedb_pg::Config>) -> Self {
-        // No setting of a client reaches this session, and no name resolves but by its schema.
-        let control = control.map(|control| synapsedb_pg::Config {
-            database: "postgres".to_owned(),
-            application_name: "synapsedb router".to_owned(),
-            ..control
-        });
-        Self { control, client: ArcSwapOption::empty() }
-    }
-
-    async fn read(&self, user: &str, database: &str) -> Result<Option<Role>, LookupError> {
         let outcome = self.query(user, database).await;
         if outcome.is_ok() {
             return outcome;
         }
         // The session may have ended with a restart of the server.
-        self.client.store(None);
+        self.disconnect();
         self.query(user, database).await
     }
 
     async fn query(&self, user: &str, database: &str) -> Result<Option<Role>, LookupError> {
         let client = self.client().await?;
-        let row = client
-            .query_opt(include_str!("roles.sql"), &[&user, &database])
+        let rows = client
+            .query_again(include_str!("roles.sql"), &[&user, &database])
             .await
             .map_err(synapsedb_pg::Error::from)?;
-        Ok(row.map(|row| Role {
+        Ok(rows.first().map(|row| Role {
             verifier: row.get(0),
             may_login: row.get(1),
             connections_max: row.get(2),
@@ -169,10 +164,15 @@ impl Catalog {
             is_superuser: row.get(5),
             may_monitor: row.get(6),
             database_connections_max: row.get(7),
+            memberships: row.get(9),
+            role_digest: row.get(10),
+            database_digest: row.get(11),
+            is_local: row.get(12),
         }))
     }
 
     async fn client(&self) -> Result<Arc<Client>, synapsedb_pg::Error> {
+        let _connecting = self.connecting.lock().await;
         if let Some(client) = self.client.load_full().filter(|client| !client.is_closed()) {
             return Ok(client);
         }
@@ -184,26 +184,4 @@ impl Catalog {
         self.client.store(Some(Arc::clone(&client)));
         Ok(client)
     }
-}
-
-/// Requests a role from the peers whose servers are up, the primary first; `None` if no peer responds.
-async fn from_peer(cluster: &Cluster, names: &(String, String)) -> Option<Option<Role>> {
-    let peers = cluster.peers.as_ref()?;
-    let state = Arc::clone(&cluster.state.borrow());
-    let view = Arc::clone(&cluster.view.borrow());
-    let mut nodes: Vec<_> = state.active_nodes().filter(|node| *node != cluster.own).collect();
-    nodes.retain(|node| {
-        view.members.get(node).is_some_and(|member| {
-            member.state == MemberState::Alive
-                && member.facts.as_ref().is_some_and(Facts::server_is_up)
-        })
-    });
-    nodes.sort_by_key(|node| state.primary != Some(*node));
-    for node in nodes {
-        match peers.call_json(node, SERVICE, names, PEER_TIMEOUT).await {
-            Ok(role) => return Some(role),
-            Err(error) => tracing::debug!(%node, "could not look up a role on a peer: {error}"),
-        }
-    }
-    None
 }

@@ -86,7 +86,7 @@ async fn ask_all(routes: &Routes, database: &str) -> Positions {
 }
 
 /// Why it is of no use to ask a member.
-pub(super) fn away(cluster: &Cluster, node: NodeId) -> Option<PollError> {
+pub(crate) fn away(cluster: &Cluster, node: NodeId) -> Option<PollError> {
     if node == cluster.own {
         return None;
     }

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use synapsedb_core::ids::NodeId;
 use synapsedb_pg::scram::Keys;
 use tokio::sync::Notify;
 
@@ -13,7 +14,11 @@ use super::Servers;
 use super::baseline::{Baseline, Parameters};
 use super::dial::Address;
 use super::pool::Pool;
+use super::trusted_login::Login;
 use crate::config::pools::Pooling;
+use identity::RoleIdentity;
+
+pub(crate) mod identity;
 
 /// More origins than this are not remembered: the next is made anew at each login.
 const BASELINES_MAX: usize = 1_000;
@@ -23,14 +28,16 @@ pub(crate) struct Account {
     pub(crate) user: String,
     pub(crate) database: String,
     keys: RefCell<Option<Arc<Keys>>>,
-    /// The OID of the role at the last login.
+    pub(crate) identity: RefCell<RoleIdentity>,
+    /// The OID of the role on the local server.
     pub(crate) role_oid: Cell<Option<u32>>,
     /// A client has called `currval` or `lastval`.
     pub(crate) reads_sequence_values: Cell<bool>,
     /// The role or the database had a `CONNECTION LIMIT` at the last login.
     pub(crate) is_limited: Cell<bool>,
     pools: RefCell<Vec<Rc<Pool>>>,
-    defaults: RefCell<String>,
+    /// What a new session on each node began with, as of the last login.
+    initial_states: RefCell<HashMap<NodeId, String>>,
     baselines: RefCell<HashMap<Parameters, Rc<Baseline>>>,
     pub(crate) clients: Cell<usize>,
     pub(crate) pooling: Cell<Pooling>,
@@ -140,7 +147,8 @@ impl Account {
             reads_sequence_values: Cell::new(false),
             is_limited: Cell::new(false),
             pools: RefCell::default(),
-            defaults: RefCell::default(),
+            identity: RefCell::default(),
+            initial_states: RefCell::default(),
             baselines: RefCell::default(),
             clients: Cell::new(0),
             pooling: Cell::new(pooling),
@@ -244,17 +252,33 @@ impl Account {
         }
     }
 
-    /// The role, or what its sessions begin with, may be another than before: then no connection from before serves a
-    /// transaction any more.
-    pub(crate) fn begins_with(&self, defaults: &str) {
-        if *self.defaults.borrow() == defaults {
+    /// Records what a new session on `node` begins with, and retires the connections that may have begun otherwise.
+    pub(crate) fn begins_with(&self, node: NodeId, state: String) {
+        if self.initial_states.borrow().get(&node) == Some(&state) {
             return;
         }
-        self.role_oid.set(defaults.split_once(':').and_then(|(oid, _)| oid.parse().ok()));
-        let known = !self.defaults.replace(defaults.to_owned()).is_empty();
-        if known {
-            self.baselines.borrow_mut().clear();
-            self.pools().iter().for_each(Pool::renew);
+        let previous = self.initial_states.borrow_mut().insert(node, state);
+        match previous {
+            Some(_) => self.renew(),
+            None => {
+                self.pools().iter().filter(|pool| pool.address.node == node).for_each(Pool::renew)
+            }
         }
+    }
+
+    /// Closes the idle server connections, and the others when they are released.
+    pub(crate) fn renew(&self) {
+        self.baselines.borrow_mut().clear();
+        self.pools().iter().for_each(Pool::renew);
+    }
+
+    /// The request to admit the role on `node` without a password; `None` if its OID is unknown.
+    pub(super) fn trusted_login(&self, node: NodeId) -> Option<Login> {
+        Some(Login {
+            user: self.user.clone(),
+            database: self.database.clone(),
+            role_oid: self.role_oid.get()?,
+            target_oid: self.identity.borrow().oid_on(node),
+        })
     }
 }

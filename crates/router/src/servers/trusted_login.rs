@@ -4,8 +4,10 @@
 //! the router belongs to another node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
 use synapsedb_cluster::peers::{self, PeerStream};
 use synapsedb_cluster::postgres;
 use synapsedb_core::ids::NodeId;
@@ -13,6 +15,12 @@ use synapsedb_pg::client;
 use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
 
+use super::account::identity::oid_in;
+
+/// The service that looks up a role on a peer's server.
+pub(crate) const ROLE_SERVICE: &str = "router.role";
+/// How long a peer may take for that lookup.
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVICE: &str = "router.trusted_login";
 
 /// The agents that can admit a role.
@@ -28,6 +36,14 @@ pub(super) struct Login {
     pub(super) database: String,
     /// Its OID on the local server at that time.
     pub(super) role_oid: u32,
+    /// Its OID on the server to connect to, if known.
+    pub(super) target_oid: Option<u32>,
+}
+
+/// The part of a response of [`ROLE_SERVICE`] that identifies the role.
+#[derive(Deserialize)]
+struct PeerRole {
+    defaults: String,
 }
 
 impl TrustedLogins {
@@ -47,12 +63,19 @@ impl TrustedLogins {
 
     /// Returns a connection to the server of `node` that awaits the startup packet.
     pub(super) async fn connect(self: Arc<Self>, node: NodeId, login: Login) -> Result<UnixStream> {
-        let Login { user, database, role_oid } = login;
+        let Login { user, database, role_oid, target_oid } = login;
         let catalog = client::connect(&self.server.local()).await?;
         let role = catalog.query_opt(include_str!("same_role.sql"), &[&user, &role_oid]).await?;
         ensure!(role.is_some(), "the role was dropped or renamed");
         if node == self.own {
             return self.server.trusted_connection(&user, &database).await;
+        }
+        // The local server may not have applied a DROP ROLE yet.
+        if target_oid.is_some() {
+            let role: Option<PeerRole> =
+                self.peers.call_json(node, ROLE_SERVICE, &(&user, &database), PEER_TIMEOUT).await?;
+            let oid = role.and_then(|role| oid_in(&role.defaults));
+            ensure!(oid == target_oid, "the role was dropped or renamed");
         }
         let mut stream = self.peers.open(node, SERVICE).await?;
         stream.send_json(&(user, database)).await?;

@@ -70,9 +70,7 @@ async fn the_slow_and_the_many_are_bounded() {
     ];
     slow[0].write_all(&[0, 0]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
-    // No place is left: the third is closed at once.
-    assert!(running.say(Endpoint::Read, b"").await.is_empty());
-    assert!(begun.elapsed() < Duration::from_millis(900));
+    assert_eq!(sqlstate(&running.say(Endpoint::Read, b"").await), Some("53300"));
     for stream in &mut slow {
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest).await;

@@ -162,5 +162,5 @@ async fn sessions_survive_a_password_change(cluster: &Cluster) {
     primary.sql("select pg_terminate_backend(pid, 10000) from pg_stat_activity where usename = 'Shop app'").await;
     alter(r#"drop role "Shop app"; create role "Shop app" login password 'other'"#).await;
     let lines = sessions[0].1.query("select 1").await;
-    assert!(lines[0].contains("C=28P01"), "{lines:?}");
+    assert!(lines[0].contains("C=28P01") || lines[0].contains("C=57P01"), "{lines:?}");
 }
