@@ -4,7 +4,9 @@
 #![allow(clippy::unwrap_used)]
 
 mod activity;
+mod admission;
 mod attached;
+mod audit;
 mod backup;
 mod bad_input;
 mod causality;
@@ -49,6 +51,7 @@ mod import;
 mod incarnation;
 mod incomplete;
 mod installation;
+mod isolation;
 mod join;
 mod key_types;
 mod keyless;

@@ -356,10 +356,11 @@ const HOLDS_AND_WRITES: Function = Function::Flags(Flags::MAY_HOLD.with(Flags::W
 const RELEASES_AND_WRITES: Function = Function::Flags(Flags::MAY_RELEASE.with(Flags::WRITES));
 
 /// Names that tell something, most of them PostgreSQL's functions.
-const NAMES: [(&str, Function); 43] = [
+const NAMES: [(&str, Function); 44] = [
     ("set_config", Function::Sets),
     ("pg_settings", Function::Settings),
     ("synapsedb", Function::Synapsedb),
+    ("synapsedb.*", Function::Synapsedb),
     ("pg_temp*", HOLDS),
     ("pg_advisory_lock*", HOLDS),
     ("pg_try_advisory_lock*", HOLDS),

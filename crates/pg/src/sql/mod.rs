@@ -24,6 +24,7 @@ pub mod schema_lock;
 pub mod script;
 pub mod sequence_use;
 pub mod session_scope;
+pub mod set_targets;
 pub mod signals;
 pub mod slots;
 pub mod statement;

@@ -1,8 +1,13 @@
-//! Recognizes the SET statements that a connection pooler treats specially.
+//! Recognizes the statements that a connection pooler treats specially.
 
-use super::commits::texts;
+use super::commits::{full_texts, texts};
+use super::effects::runs_code;
+use super::set_targets;
 use super::tokens::{Tokens, has_verb};
 use super::traits::{Flags, Traits, contains};
+
+const QUERY_VERBS: &[&str] =
+    &["select", "insert", "update", "delete", "merge", "with", "values", "table", "copy", "("];
 
 /// The identifier in the first SET TRANSACTION SNAPSHOT of a query string, if it is well-formed.
 pub fn imported_snapshot(text: &[u8]) -> Option<String> {
@@ -22,13 +27,44 @@ fn is_snapshot_id(id: &[u8]) -> bool {
     !id.is_empty() && id.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-')
 }
 
-/// Whether a query string contains SET SEED, whose value the server cannot show.
-pub fn sets_seed(text: &[u8]) -> bool {
-    contains(text, b"seed")
-        && texts(text).map(Tokens::of).any(|tokens| {
-            let at = tokens.skip(1, &["session"]);
-            tokens.is(0, &["set"]) && tokens.is(at, &["seed"]) && !tokens.is(at + 1, &["."])
-        })
+/// Whether a query string consists of queries, data changes and transaction control, which leave no session state
+/// unless the code that they call does.
+pub fn has_only_stateless_commands(text: &[u8]) -> bool {
+    let others = [
+        "begin",
+        "commit",
+        "rollback",
+        "start",
+        "end",
+        "abort",
+        "savepoint",
+        "release",
+        "show",
+        "notify",
+    ];
+    texts(text).all(|statement| has_verb(statement, &others) || has_verb(statement, QUERY_VERBS))
+}
+
+/// The offset of the first statement of a query string that can execute cached plans.
+pub fn first_use_of_plans(text: &[u8]) -> Option<usize> {
+    let others = ["call", "do", "execute", "explain", "declare", "truncate", "refresh"];
+    let first = full_texts(text).find(|statement| {
+        has_verb(statement, QUERY_VERBS)
+            || has_verb(statement, &others)
+            || has_verb(statement, &["create"]) && runs_code(statement)
+    });
+    first.map(|statement| statement.as_ptr().addr() - text.as_ptr().addr())
+}
+
+/// Whether a query string contains LOCK, which must not be preceded by a statement that takes a snapshot.
+pub fn has_lock_command(text: &[u8]) -> bool {
+    texts(text).any(|statement| has_verb(statement, &["lock"]))
+}
+
+/// The traits of a query string, without the commands whose traits are only a precaution.
+pub fn explicit_traits(text: &[u8]) -> Flags {
+    let explicit = texts(text).filter(|it| !has_verb(it, &["do", "call", "alter"]));
+    explicit.fold(Flags::default(), |all, statement| all | Traits::of(statement).flags)
 }
 
 /// Whether a query string names every parameter that it sets for the session, and all of them have two-part names.
@@ -41,13 +77,8 @@ pub fn sets_only_custom(text: &[u8]) -> bool {
         if traits.has(Flags::SETS_UNNAMED.with(Flags::OWN).with(Flags::SETS_SCOPE)) {
             return false;
         }
-        let tokens = Tokens::of(statement);
-        if traits.has(Flags::UTILITY) {
-            return tokens.is(0, &["set"]) && tokens.is(tokens.skip(1, &["session"]) + 1, &["."]);
-        }
-        (0..tokens.len())
-            .filter(|at| tokens.is(*at, &["set_config", "\"set_config\""]))
-            .all(|at| tokens.string(at + 2).is_some_and(|name| name.contains(&b'.')))
+        (!traits.has(Flags::UTILITY) || has_verb(statement, &["set"]))
+            && set_targets::of(statement).into_iter().all(|it| it.custom_name().is_some())
     })
 }
 

@@ -4,8 +4,6 @@ use super::lexer::{Kind, Lexer, Token, identifier};
 
 /// The longest name that PostgreSQL keeps, in bytes; what is longer is cut (`NAMEDATALEN - 1`).
 const NAME_BYTES_MAX: usize = 63;
-/// The class of the settings that no server knows.
-const CLASS: &str = "synapsedb";
 
 /// A setting that belongs to the session with whoever stands in between, not to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,27 +199,6 @@ pub fn drop_database(text: &[u8]) -> Option<String> {
     reader.is_over().then_some(name)
 }
 
-/// The settings with a class (`a.b`) that a text sets or resets by SET, RESET or `set_config`, as far as it names
-/// them, each once, in lower case.
-pub fn custom_names(text: &[u8]) -> Vec<String> {
-    let mut names: Vec<String> = Vec::new();
-    let mut reader = Reader::new(text);
-    let mut is_start = true;
-    loop {
-        let name = match is_start && (reader.word("set") || reader.word("reset")) {
-            true => reader.setting_name(),
-            false => reader.name_in_set_config(),
-        };
-        if let Some(name) = name.filter(|name| !names.contains(name)) {
-            names.push(name);
-        }
-        match reader.tokens.next() {
-            Some(token) => is_start = token.kind == Kind::Symbol(b';'),
-            None => return names,
-        }
-    }
-}
-
 /// The value in a SET.
 enum Value {
     Default,
@@ -285,35 +262,8 @@ impl<'a> Reader<'a> {
         (!name.is_empty()).then_some(name)
     }
 
-    /// Takes the name of a setting with its class, behind SET or RESET.
-    fn setting_name(&mut self) -> Option<String> {
-        let after_verb = self.clone();
-        if (self.word("session") || self.word("local")) && self.symbol(b'.') {
-            // A class of this name.
-            *self = after_verb;
-        }
-        let mut name = self.name()?;
-        let mut has_class = false;
-        while self.symbol(b'.') {
-            has_class = true;
-            name = format!("{name}.{}", self.name()?);
-        }
-        has_class.then(|| name.to_ascii_lowercase())
-    }
-
-    /// Takes a call of `set_config` up to its first argument, if it is next and the argument a string.
-    fn name_in_set_config(&mut self) -> Option<String> {
-        let mut ahead = self.clone();
-        if !(ahead.name()? == "set_config" && ahead.symbol(b'(')) {
-            return None;
-        }
-        let name = ahead.string().filter(|name| name.contains('.'))?;
-        *self = ahead;
-        Some(name.to_ascii_lowercase())
-    }
-
     /// Takes a string without escapes.
-    fn string(&mut self) -> Option<String> {
+    pub(super) fn string(&mut self) -> Option<String> {
         let mut ahead = self.tokens.clone();
         let token = ahead.next().filter(|token| token.kind == Kind::String)?;
         let piece = std::str::from_utf8(self.piece(token)).ok()?;
@@ -335,14 +285,18 @@ impl<'a> Reader<'a> {
         Some(text)
     }
 
-    fn own_setting(&mut self) -> Option<OwnSetting> {
-        let class = self.name()?;
-        if !(class.eq_ignore_ascii_case(CLASS) && self.symbol(b'.')) {
-            return None;
+    /// Takes the name of a parameter, in lower case. Quotes can enclose several parts, as in `"a.b"`.
+    pub(super) fn parameter_name(&mut self) -> Option<String> {
+        let mut name = self.name()?;
+        while self.symbol(b'.') {
+            name = format!("{name}.{}", self.name()?);
         }
-        let name = self.name()?;
-        let mut known = OwnSetting::ALL.into_iter();
-        known.find(|(known, _)| known.eq_ignore_ascii_case(&name)).map(|(_, setting)| setting)
+        Some(name.to_ascii_lowercase())
+    }
+
+    fn own_setting(&mut self) -> Option<OwnSetting> {
+        let name = self.parameter_name()?;
+        OwnSetting::ALL.into_iter().map(|(_, setting)| setting).find(|it| it.name() == name)
     }
 
     fn own_value(&mut self) -> Value {
@@ -416,7 +370,7 @@ mod tests {
             assert!(matches!(found, Some(OwnStatement::Refused(Token, _))), "{text} {found:?}");
         }
         for (name, setting) in OwnSetting::ALL {
-            assert_eq!(setting.name(), format!("{CLASS}.{name}"));
+            assert_eq!(setting.name(), format!("synapsedb.{name}"));
         }
     }
 
@@ -464,39 +418,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn names_of_custom_settings() {
-        for (text, expected) in [
-            ("SET a.b = 1", &["a.b"] as &[&str]),
-            (
-                "SET SESSION \"A\".b TO 'x'; SET LOCAL c.d = 2; RESET e.f; SET a.B = 3",
-                &["a.b", "c.d", "e.f"],
-            ),
-            ("SET local.x = 1; SET session.y = 2", &["local.x", "session.y"]),
-            ("SET a.b.c = 1", &["a.b.c"]),
-            ("SET search_path = a.b", &[]),
-            ("SET ROLE a; RESET ALL; SELECT a.b; SHOW a.b", &[]),
-            (
-                "SELECT set_config('app.user', $1, false), pg_catalog.SET_CONFIG ( 'App.x', '', true)",
-                &["app.user", "app.x"],
-            ),
-            ("SELECT \"set_config\"('a.b', set_config('c.d', '1', false), false)", &["a.b", "c.d"]),
-            ("SELECT set_config('work_mem', '1', false), set_config($1, 'a.b', false), 'c.d'", &[]),
-            ("SELECT 'SET a.b = 1' /* SET c.d = 1 */", &[]),
-            ("SET", &[]),
-            ("SET a.", &[]),
-        ] {
-            assert_eq!(custom_names(text.as_bytes()), expected, "{text}");
-        }
-    }
-
     proptest! {
         #[test]
         fn nothing_panics(
             bytes: Vec<u8>, text in "(SET|BEGIN|set_config|DROP DATABASE|DEALLOCATE|SHOW)[ a.'\"$(;=ä]{0,30}",
         ) {
             for text in [&bytes[..], text.as_bytes()] {
-                let _ = (own(text), drop_database(text), custom_names(text));
+                let _ = (own(text), drop_database(text), crate::sql::set_targets::of(text));
                 let _ = crate::sql::prepared_names::references(text);
                 let _ = begin(text);
             }

@@ -352,6 +352,7 @@ impl Scan {
                     self.flags |= Flags::CREATES;
                 }
             }
+            K::Update => self.updates = true,
             K::Share if matches!(self.previous, Some(K::For | K::Key)) => {
                 self.flags |= Flags::WRITES;
             }

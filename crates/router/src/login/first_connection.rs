@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use synapsedb_core::ids::NodeId;
+use synapsedb_pg::quote;
 
 use super::Refusal;
 use crate::config::{Endpoint, PoolMode};
@@ -21,6 +22,7 @@ use crate::servers::connection::{self, Connection, NewConnection, QueryError};
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{Route, draining};
+use crate::servers::session_state::{IS_IN_TEMPORARY_SCHEMA, TEMPORARY_SCHEMA};
 use crate::servers::settings::Settings;
 use crate::session::Greeting;
 use crate::session::startup_settings::{self, StartupSettings, unescaped, words};
@@ -70,21 +72,23 @@ pub(crate) async fn find(
         place = node.map_or(place, |node| (Endpoint::Read, Some(node)));
     }
     let mut first = open(routes, account, parameters, wish, pooled, place).await?;
-    if pooled && first.unlike.is_some() && place != kept {
+    if pooled && first.initial.dedicated.is_some() && place != kept {
         place = kept;
         first = open(routes, account, parameters, wish, pooled, place).await?;
     }
-    let FirstConnection { opened, unlike, address } = first;
+    let FirstConnection { opened, initial, address } = first;
     let (mut server, notices) = (Box::new(opened.server), opened.notices);
     let dedicated = match (wish.replicates, pooled) {
         (true, _) => Some("replication"),
-        (false, true) => unlike,
+        (false, true) => initial.dedicated,
         (false, false) => Some("session pooling"),
     };
     server.reported = routes.servers.settings.intern(Settings::clone(&server.reported));
     server.reported_first = Rc::clone(&server.reported);
     let baseline = Rc::new(Baseline {
         parameters: parameters.clone(),
+        packet: server.packet.clone(),
+        statement_timeout_ms: initial.statement_timeout_ms,
         settings: Rc::clone(&server.startup),
         reported: Rc::clone(&server.reported),
         notices,
@@ -94,9 +98,7 @@ pub(crate) async fn find(
         return Ok((baseline, Greeting { server: Some((server, place.0)) }));
     }
     account.remember(&baseline);
-    let pool = account.pool(&routes.servers, &address);
-    pool.count_new();
-    pool.give_back(server);
+    account.pool(&routes.servers, &address).adopt(server, &baseline);
     Ok((baseline, Greeting::default()))
 }
 
@@ -107,9 +109,16 @@ fn is_logical_replication(parameters: &Parameters) -> bool {
 /// A server connection that was opened with a client's own startup packet.
 struct FirstConnection {
     opened: NewConnection,
-    /// Why no other connection can be made like it.
-    unlike: Option<&'static str>,
+    initial: InitialState,
     address: Rc<Address>,
+}
+
+/// What pooling needs to know about a new session, apart from the settings of its packet.
+#[derive(Default)]
+struct InitialState {
+    /// Why the session cannot share connections.
+    dedicated: Option<&'static str>,
+    statement_timeout_ms: u64,
 }
 
 /// Opens a connection with this packet to a node of this kind, or to this very node.
@@ -132,21 +141,20 @@ async fn open(
             let begun = begin(routes, account, &address, parameters, pooled).await;
             begun.map_err(CheckoutError::Connect)
         };
-        let (opened, unlike) = routes.while_it_serves(to, &address, begun).await?;
-        Ok(FirstConnection { opened, unlike, address })
+        let (opened, initial) = routes.while_it_serves(to, &address, begun).await?;
+        Ok(FirstConnection { opened, initial, address })
     });
     first.await.map_err(|unreached| refusal(routes, wish, to, unreached))
 }
 
-/// Opens a session with this packet, and if it is to be pooled, asks what the packet has set; with a reason if no other
-/// connection can be made like it.
+/// Opens a session with this packet, and if it is to be pooled, asks what the packet has set.
 async fn begin(
     routes: &Rc<Routes>,
     account: &Account,
     address: &Rc<Address>,
     parameters: &Parameters,
     pooled: bool,
-) -> Result<(NewConnection, Option<&'static str>), ConnectError> {
+) -> Result<(NewConnection, InitialState), ConnectError> {
     let keys = account.keys();
     let opened = connection::open(address, parameters, keys.as_ref(), &routes.servers).await;
     match &opened {
@@ -158,16 +166,16 @@ async fn begin(
     }
     let mut opened = opened?;
     if !pooled {
-        return Ok((opened, None));
+        return Ok((opened, InitialState::default()));
     }
-    let unlike = understand(routes, &mut opened.server, parameters).await;
+    let initial = understand(routes, &mut opened.server, parameters).await;
     // Its client has been told nothing yet, and may as well have another one.
     let address = address.tcp.clone();
     let lost = |error: QueryError| ConnectError::Unreachable { address, why: error.to_string() };
-    unlike.map(|unlike| (opened, unlike)).map_err(lost)
+    initial.map(|initial| (opened, initial)).map_err(lost)
 }
 
-/// Asks a new connection what its startup packet has set. A reason if no other connection can be made like it.
+/// Asks a new connection what its startup packet has set.
 ///
 /// # Errors
 /// The connection broke.
@@ -175,27 +183,36 @@ async fn understand(
     routes: &Routes,
     server: &mut Connection,
     parameters: &[(String, String)],
-) -> Result<Option<&'static str>, QueryError> {
-    let rows = match server.ask(include_str!("first_connection.sql")).await {
+) -> Result<InitialState, QueryError> {
+    let parts = [("is_in_temporary_schema", IS_IN_TEMPORARY_SCHEMA)];
+    let (mut settings, mut initial) = (custom(parameters), InitialState::default());
+    let rows = match server.ask(&quote::fill(include_str!("first_connection.sql"), &parts)).await {
         Ok(rows) => rows,
         Err(QueryError::Refused(_)) => {
-            return Ok(Some("the settings of the startup packet are unknown"));
+            initial.dedicated = Some("the settings of the startup packet are unknown");
+            return Ok(initial);
         }
         Err(broken @ QueryError::Broken(_)) => return Err(broken),
     };
-    let mut settings = Settings::new();
-    let mut dedicated = None;
     for row in rows {
-        let [Some(name), Some(value), Some(context)] = &row[..] else { continue };
+        let [Some(name), Some(value), Some(context), Some(source), is_temporary] = &row[..] else {
+            continue;
+        };
         if context.contains("backend") {
-            dedicated = Some("a startup setting that cannot be changed later");
+            initial.dedicated = Some("a startup setting that cannot be changed later");
+        } else if is_temporary.as_deref() == Some("t") {
+            initial.dedicated = Some(TEMPORARY_SCHEMA);
         }
-        settings.insert(name.clone(), value.clone());
+        if name == "statement_timeout" {
+            initial.statement_timeout_ms = value.parse().unwrap_or_default();
+        }
+        if source == "client" {
+            settings.insert(name.clone(), value.clone());
+        }
     }
-    settings.extend(custom(parameters));
     server.startup = routes.servers.settings.intern(settings);
     server.applied = Rc::clone(&server.startup);
-    Ok(dedicated)
+    Ok(initial)
 }
 
 /// Settings of two-part names, which `pg_settings` does not show.
@@ -207,9 +224,11 @@ fn custom(parameters: &[(String, String)]) -> Settings {
             let words = words.map(|word| word.trim_start_matches("--").trim_start_matches("-c"));
             let pairs = words.filter_map(|word| word.split_once('='));
             let pairs = pairs.filter(|(name, _)| name.contains('.'));
-            found.extend(pairs.map(|(name, value)| (name.to_owned(), unescaped(value))));
+            found.extend(pairs.map(|(name, value)| {
+                (name.to_ascii_lowercase().replace('-', "_"), unescaped(value))
+            }));
         } else if name.contains('.') {
-            found.insert(name.clone(), value.clone());
+            found.insert(name.to_ascii_lowercase(), value.clone());
         }
     }
     found

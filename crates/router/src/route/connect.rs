@@ -25,6 +25,8 @@ pub(crate) enum ConnectFailure {
     Connect(NodeId, ConnectError),
     /// Its connections were all in use.
     Busy { waited: Duration, size: usize },
+    /// They were in use for the client's `statement_timeout`.
+    StatementTimeout,
 }
 
 /// Who needs a server connection.
@@ -79,6 +81,9 @@ pub(crate) async fn reach<T>(
                     Err(CheckoutError::Timeout { waited, size }) => {
                         return Err(ConnectFailure::Busy { waited, size });
                     }
+                    Err(CheckoutError::StatementTimeout) => {
+                        return Err(ConnectFailure::StatementTimeout);
+                    }
                     Err(CheckoutError::Connect(error)) => ConnectFailure::Connect(node, error),
                 }
             }
@@ -124,7 +129,7 @@ impl ConnectFailure {
             Self::Nobody(RouteError::Incomplete { node, .. }) => {
                 !routes.cluster.permit.allows(*node)
             }
-            Self::Nobody(_) | Self::Busy { .. } => true,
+            Self::Nobody(_) | Self::Busy { .. } | Self::StatementTimeout => true,
         }
     }
 
@@ -135,6 +140,13 @@ impl ConnectFailure {
         {
             return other_verifier(*node);
         }
+        if let Self::Connect(_, ConnectError::Settings { why, .. }) = self {
+            return Failure::new(
+                "08006",
+                why.clone(),
+                "The request was not executed. Connect again.",
+            );
+        }
         let message = match self {
             Self::Nobody(why) => why.to_string(),
             Self::Connect(node, error) => match endpoint {
@@ -143,6 +155,7 @@ impl ConnectFailure {
                     format!("could not connect to the primary, node {node}: {error}")
                 }
             },
+            Self::StatementTimeout => "canceling statement due to statement timeout".to_owned(),
             Self::Busy { waited, size } => format!(
                 "query_wait_timeout: all {size} server connections for this role and database were in use for {} ms",
                 waited.as_millis()
@@ -162,8 +175,17 @@ impl ConnectFailure {
                 "57P03"
             }
             (Self::Busy { .. }, _) => "53300",
+            (Self::StatementTimeout, _) => "57014",
         };
-        let hint = match (self, endpoint) {
+        Failure { sqlstate, message, hint: self.hint(endpoint).to_owned() }
+    }
+
+    fn hint(&self, endpoint: Endpoint) -> &'static str {
+        match (self, endpoint) {
+            (Self::StatementTimeout, _) => {
+                "The statement did not run, because all server connections for this role and database were in use. \
+                 Increase router.pool_size, or end long transactions."
+            }
             (Self::Busy { .. }, _) => {
                 "Increase router.pool_size or router.query_wait_timeout_ms, or end long transactions. `SHOW CLIENTS` \
                  in database synapsedb_admin lists the clients that hold a connection."
@@ -183,8 +205,7 @@ impl ConnectFailure {
                 "Retry shortly. If the primary has failed, the cluster chooses a new one. `synapsedb status` shows \
                  the state of the nodes."
             }
-        };
-        Failure { sqlstate, message, hint: hint.to_owned() }
+        }
     }
 }
 

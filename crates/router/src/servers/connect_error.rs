@@ -17,6 +17,9 @@ pub(crate) enum ConnectError {
     Exhausted { address: String, why: String },
     #[error("{address} rejected the connection: {text}")]
     Refused { address: String, text: String, sqlstate: String, raw: Bytes },
+    /// The server refuses a session's settings. It `may_lag` behind the node that has accepted them.
+    #[error("{why}")]
+    Settings { why: String, may_lag: bool },
 }
 
 impl ConnectError {
@@ -35,6 +38,7 @@ impl ConnectError {
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Exhausted { .. } => true,
+            Self::Settings { may_lag, .. } => *may_lag,
             // It starts or stops, or is full.
             Self::Refused { sqlstate, .. } => sqlstate == "57P03" || self.is_too_many(),
         }

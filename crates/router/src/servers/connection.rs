@@ -18,15 +18,17 @@ use tokio::time::{sleep_until, timeout};
 use super::Servers;
 use super::account::Account;
 use super::backends::BackendRegistration;
+use super::baseline::Packet;
 use super::cancel_key::CancelKey;
 use super::connect_error::ConnectError;
 use super::dial::Address;
+use super::isolation::Usage;
 use super::pending_responses::PendingResponses;
 use super::prepared::PreparedStatements;
 use super::sequence_state::Residue;
 use super::settings::{Settings, is_local_scope};
+use super::slots::Slot;
 use super::trailing_call::TrailingCall;
-use super::trusted_login::Login;
 use crate::wire::messages;
 use crate::wire::socket::Socket;
 
@@ -38,13 +40,17 @@ const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
 /// How long a login through the server's agent may take. The agent admits one connection at a time.
 const TRUSTED_LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const INITIAL_STATE: &str =
-    concat!(include_str!("initial_scope.sql"), include_str!("sequence_function.sql"));
+    concat!(include_str!("initial_state.sql"), include_str!("sequence_function.sql"));
 pub(super) const FUNCTION_CALL_RESPONSE: u8 = b'V';
 
 /// An open session on a server.
 pub(crate) struct Connection {
     pub(crate) io: Socket,
     pub(crate) cancel: Rc<CancelKey>,
+    pub(crate) packet: Packet,
+    pub(crate) usage: Usage,
+    /// The initial value of the parameter `role`, if it is known.
+    pub(super) initial_role: Option<String>,
     /// What its startup packet set: the values that RESET goes back to.
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
@@ -78,8 +84,8 @@ pub(crate) struct Connection {
     pub(crate) has_canceled_wait: bool,
     pub(crate) sequence_function: Option<u32>,
     pub(crate) residue: Option<Residue>,
-    /// Exempts the connection from the size of its pool while a pinned session has it.
-    pub(crate) exemption: Option<Rc<()>>,
+    /// Counts the connection in its pool, if it has one.
+    pub(crate) slot: Option<Rc<Slot>>,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
     /// Read, and the end of its message is still to come.
@@ -97,9 +103,6 @@ pub(crate) struct Connection {
     pub(crate) used: Instant,
     /// A question of the router's own was given up: the answer must reach no client.
     pub(super) is_cut: bool,
-    /// It has been idle in a pool without clients, so its role may have been dropped and created again. A login does
-    /// not always reveal that, because the role can keep its OID on the router's own server.
-    pub(crate) must_check_role: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: BackendRegistration,
 }
@@ -203,7 +206,8 @@ impl Connection {
                 self.starts_repeatable = column(1) == Some("repeatable read");
                 self.starts_read_committed = column(1) == Some("read committed");
                 self.starts_without_warnings = column(2) == Some("error");
-                self.sequence_function = column(3).and_then(|oid| oid.parse().ok());
+                self.initial_role = column(3).map(str::to_owned);
+                self.sequence_function = column(4).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -409,8 +413,7 @@ pub(crate) async fn open_for(
         Err(error) if error.is_wrong_password() && account.clients.get() > 0 => error,
         outcome => return outcome,
     };
-    let Some(role_oid) = account.role_oid.get() else { return Err(refusal) };
-    let role = Login { user: account.user.clone(), database: account.database.clone(), role_oid };
+    let Some(role) = account.trusted_login(address.node) else { return Err(refusal) };
     let opened = async {
         let io = servers.dialer.connect_trusted(&servers.events, address.node, role).await?;
         anyhow::Ok(login(io, address, parameters, keys.as_ref(), servers).await)
@@ -468,6 +471,7 @@ async fn login(
             backend::READY_FOR_QUERY => {
                 let cancel = Rc::new(CancelKey::new(Rc::clone(address), data));
                 let mut server = new(io, cancel, reported, servers);
+                server.packet = Packet::new(parameters, &servers.settings);
                 // A session that is ended at once says so right behind.
                 server.inbox = buffer.to_vec();
                 if parameters.iter().all(|(name, _)| name != "replication") {
@@ -487,6 +491,9 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
     Connection {
         io,
         cancel,
+        packet: Packet::default(),
+        usage: Usage::default(),
+        initial_role: None,
         startup: Rc::clone(&none),
         applied: none,
         guarded: false,
@@ -506,7 +513,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         has_canceled_wait: false,
         sequence_function: None,
         residue: None,
-        exemption: None,
+        slot: None,
         status: b'I',
         inbox: Vec::new(),
         unsent: Vec::new(),
@@ -516,7 +523,6 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         opened: now,
         used: now,
         is_cut: false,
-        must_check_role: false,
         failed: servers.failed.subscribe(),
         _listed: listed,
     }

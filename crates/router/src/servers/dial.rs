@@ -49,6 +49,7 @@ pub(crate) struct Dialer {
     attached: Option<(NodeId, synapsedb_pg::Config)>,
     /// The other agents, if this node requires TLS.
     requiring: Option<peers::Handle>,
+    pub(super) peers: Option<peers::Handle>,
     pub(crate) trusted_logins: Option<Arc<TrustedLogins>>,
 }
 
@@ -70,6 +71,7 @@ impl Dialer {
             keepalive_ms: config.keepalive_ms,
             attached: None,
             requiring: None,
+            peers: None,
             trusted_logins: None,
         })
     }
@@ -86,6 +88,7 @@ impl Dialer {
         let is_required = tls_required || server.is_some();
         let stricter = server.filter(|server| server.tls.mode > self.mode.ssl_mode());
         self.attached = stricter.map(|server| (own, server.clone()));
+        self.peers = peers.cloned();
         self.requiring = peers.filter(|_| is_required).cloned();
         if let Some(peers) = peers {
             peers.serve_json(SERVICE, &Arc::new(is_required), async |is_required, _, (): ()| {

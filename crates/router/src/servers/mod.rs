@@ -32,10 +32,13 @@ pub(crate) mod cancel_key;
 pub(crate) mod channels;
 pub(crate) mod connect_error;
 pub(crate) mod connection;
+pub(crate) mod connection_limits;
 mod deadlock_victims;
 pub(crate) mod dial;
 pub(crate) mod hidden_statements;
 pub(crate) mod holds;
+pub(crate) mod isolation;
+mod lock_waits;
 mod outages;
 pub(crate) mod pending_responses;
 pub(crate) mod pool;
@@ -46,6 +49,7 @@ pub(crate) mod session_entry;
 pub(crate) mod session_state;
 pub(crate) mod settings;
 pub(crate) mod shared_listener;
+mod slots;
 pub(crate) mod subscriber;
 pub(crate) mod traffic;
 pub(crate) mod trailing_call;
@@ -62,6 +66,8 @@ pub(crate) struct Servers {
     /// All workers of this agent.
     pub(crate) workers: Arc<Workers>,
     dialer: Arc<Dialer>,
+    /// When the other agents were last asked to free connections.
+    room_requested: Cell<Option<Instant>>,
     /// The nodes that have failed and are not the primary.
     failed: watch::Sender<BTreeSet<NodeId>>,
     breakers: RefCell<Breakers>,
@@ -87,6 +93,7 @@ impl Servers {
             settings: Interner::default(),
             workers,
             dialer,
+            room_requested: Cell::new(None),
             failed: watch::Sender::default(),
             breakers: RefCell::default(),
             accounts: RefCell::default(),
@@ -165,7 +172,7 @@ impl Servers {
                     AdminCommand::CloseIdleOf(user)
                         if user.as_ref().is_none_or(|user| account.user == *user) =>
                     {
-                        pool.close_idle()
+                        pool.make_room()
                     }
                     AdminCommand::Writing(_)
                     | AdminCommand::Working(_)
@@ -228,17 +235,5 @@ impl Servers {
 
     fn rest(&self) -> Duration {
         Duration::from_millis(self.config().retry_ms)
-    }
-
-    /// Closes idle connections after a connection limit was reached: those of the role, or all if the server is full.
-    pub(crate) fn make_room(&self, user: &str, error: &ConnectError) {
-        if !error.is_too_many() {
-            return;
-        }
-        let (workers, order) = (
-            Arc::clone(&self.workers),
-            AdminCommand::CloseIdleOf((!error.is_server_full()).then(|| user.to_owned())),
-        );
-        self.events.spawn(async move { _ = workers.order(&order).await });
     }
 }

@@ -1,4 +1,5 @@
-//! The pool of server connections for one role, database and node. Clients are served in order of arrival.
+//! The pool of server connections for one role, database and node. Clients with the same startup packet
+//! are served in order of arrival.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -13,12 +14,21 @@ use super::baseline::Baseline;
 use super::connect_error::ConnectError;
 use super::connection::{self, Connection};
 use super::dial::Address;
+use super::isolation::Claim;
+use super::lock_waits;
 use super::queue::{Queue, Waiter};
-use super::settings::{Settings, can_serve};
+use super::settings::Settings;
 use super::shared_listener::SharedListener;
+use super::slots::Slots;
 
-/// While clients wait it is looked so often whether any still do.
-const WATCH: Duration = Duration::from_secs(1);
+/// How often the timeouts of waiting clients are checked.
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a pool stays below its size after the server has refused a connection.
+const BACKOFF: Duration = Duration::from_secs(1);
+/// How often each connection may go to a later client before one is replaced for the first.
+const OVERTAKES_MAX: usize = 2;
+/// The longest interval between checks for lock waits, which become rarer while they find none.
+const LOCK_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// What a pool has done and does, for those who look.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,10 +48,11 @@ pub(crate) struct Pool {
     pub(crate) address: Rc<Address>,
     #[expect(clippy::vec_box, reason = "a connection goes to and from clients as its box")]
     idle: RefCell<Vec<Box<Connection>>>,
-    open: Cell<usize>,
-    connecting: Cell<usize>,
-    /// Every connection of a pinned session holds a clone.
-    exemptions: Rc<()>,
+    slots: Slots,
+    /// The baselines of the connections that are being opened.
+    connecting: RefCell<Vec<Rc<Baseline>>>,
+    /// The baseline of the latest new startup packet.
+    latest: RefCell<Option<Rc<Baseline>>>,
     waiting: Queue,
     /// Somebody looks after those who wait.
     watched: Cell<bool>,
@@ -49,8 +60,10 @@ pub(crate) struct Pool {
     opened_after: Cell<Option<Instant>>,
     /// So old a connection may become; zero if there is no limit.
     lifetime: Cell<Duration>,
-    /// It has become smaller: what is too much is closed when it comes back.
-    shrinks: Cell<bool>,
+    /// Enlarges the pool while new connections keep ending up in lock waits, so that the queue drains faster.
+    extra_size: Cell<usize>,
+    /// A lower size, and the start of the [`BACKOFF`] during which it applies.
+    reduced_size: Cell<Option<(usize, Instant)>>,
     /// Transactions of this worker on the node, those of all its pools.
     pub(crate) lent: Rc<Cell<u64>>,
     /// What listens for the clients.
@@ -73,6 +86,8 @@ pub(crate) enum CheckoutError {
     Connect(ConnectError),
     /// All connections were in use for too long.
     Timeout { waited: Duration, size: usize },
+    /// All connections were in use for the client's `statement_timeout`.
+    StatementTimeout,
 }
 
 /// So old the connections of a worker's pools may become.
@@ -86,42 +101,43 @@ impl Pool {
             servers: Rc::downgrade(servers),
             account: Rc::downgrade(account),
             idle: RefCell::default(),
-            open: Cell::new(0),
-            connecting: Cell::new(0),
-            exemptions: Rc::default(),
+            slots: Slots::default(),
+            connecting: RefCell::default(),
+            latest: RefCell::default(),
             waiting: Queue::default(),
             watched: Cell::new(false),
             opened_after: Cell::new(None),
             lifetime: Cell::new(lifetime(servers)),
-            shrinks: Cell::new(false),
+            extra_size: Cell::new(0),
+            reduced_size: Cell::new(None),
             lent: servers.lent(address.node),
             listener: Mutex::default(),
             address,
         }
     }
 
-    /// A connection that is idle now, one with the wanted settings first; `None` when there is none, or others wait.
-    pub(crate) fn take(&self, wanted: &Rc<Settings>, guarded: bool) -> Option<Box<Connection>> {
+    /// The most suitable idle connection; `None` if there is none, or other clients are waiting.
+    pub(crate) fn take(&self, claim: &Claim) -> Option<Box<Connection>> {
         if !self.waiting.is_empty() {
             return None;
         }
-        self.take_idle(wanted, guarded)
+        self.take_idle(claim)
     }
 
-    fn take_idle(&self, wanted: &Rc<Settings>, guarded: bool) -> Option<Box<Connection>> {
+    fn take_idle(&self, claim: &Claim) -> Option<Box<Connection>> {
+        let mut idle = self.idle.borrow_mut();
         loop {
-            let mut idle = self.idle.borrow_mut();
-            let same = idle.iter().rposition(|server| server.is_as(wanted, guarded));
-            // The settings of the least recently used connection are the least likely to be wanted again.
-            let place =
-                same.or_else(|| idle.iter().position(|server| can_serve(&server.startup, wanted)))?;
-            let mut server = idle.remove(place);
-            // Whatever an idle server has to say, it is most often its end.
+            let acceptable = idle.iter().enumerate().filter(|(_, server)| claim.accepts(server));
+            let (at, _) = acceptable.min_by_key(|(at, server)| {
+                // A recent backend has warm caches, but its settings are the most likely to be wanted again.
+                let prefers_recent = server.is_as(&claim.wanted, claim.guarded);
+                (claim.cost(server), if prefers_recent { idle.len() - at } else { *at })
+            })?;
+            let mut server = idle.remove(at);
+            // Input on an idle connection usually means that the server has closed it.
             if !server.io.has_news() {
                 return Some(server);
             }
-            drop(idle);
-            self.lost();
         }
     }
 
@@ -137,30 +153,24 @@ impl Pool {
     }
 
     /// A pinned session keeps the connection, which therefore no longer counts toward the pool's size.
-    pub(crate) fn exempt(self: &Rc<Self>, server: &mut Connection) {
-        if server.exemption.replace(Rc::clone(&self.exemptions)).is_none() {
+    pub(crate) fn exempt(self: &Rc<Self>, server: &Connection) {
+        if let Some(slot) = &server.slot {
+            self.slots.exempt(slot);
             self.serve_waiting();
         }
-    }
-
-    /// The number of connections that clients share.
-    fn shared(&self) -> usize {
-        self.open.get().saturating_sub(Rc::strong_count(&self.exemptions) - 1)
     }
 
     /// Waits for a connection.
     pub(crate) async fn wait(
         self: &Rc<Self>,
-        baseline: &Rc<Baseline>,
-        wanted: (&Rc<Settings>, bool),
-        patience: Duration,
+        claim: &Claim,
+        timeout: Duration,
     ) -> Result<Box<Connection>, CheckoutError> {
-        let waiter = Waiter::new(baseline, wanted, patience);
-        self.waiting.push(&waiter);
+        let waiter = self.waiting.push(claim.clone(), timeout);
         let _place = QueueGuard { pool: self, waiter: &waiter };
         self.serve_waiting();
         self.watch();
-        poll_fn(|cx| waiter.poll_got(cx)).await
+        poll_fn(|cx| waiter.poll_grant(cx)).await
     }
 
     /// Takes a connection back that was lent and is quiet, outside a transaction.
@@ -170,8 +180,8 @@ impl Pool {
 
     /// As [`give_back`](Self::give_back); `now` is the time, for whoever knows it.
     pub(crate) fn give_back_at(self: &Rc<Self>, mut server: Box<Connection>, now: Instant) {
-        if server.exemption.take().is_some() {
-            self.shrinks.set(true);
+        if let Some(slot) = &server.slot {
+            slot.note_return(server.cancel.pid(), now);
         }
         server.is_cut |= server.trailing_call.is_some();
         if server.cancel.is_pending() {
@@ -179,133 +189,199 @@ impl Pool {
             return;
         }
         server.used = now;
-        if server.is_cut || self.is_worn_out(&server, now) || self.is_one_too_many() {
-            self.end();
-            return;
+        if server.is_cut || self.is_worn_out(&server, now) {
+            return self.close(server);
         }
-        match self.waiting.first() {
-            Some(waiter) if can_serve(&server.startup, &waiter.wanted) => {
-                self.waiting.pop();
-                waiter.give(Ok(server));
-            }
-            Some(_) => {
-                // It has a startup setting that the next client has not: only a new connection is without it.
-                self.end();
-            }
-            None => self.idle.borrow_mut().push(server),
-        }
+        self.idle.borrow_mut().push(server);
+        self.close_surplus();
+        self.serve_waiting();
     }
 
     /// Keeps a connection from all clients until the cancel requests have arrived that are on their way to it.
     fn keep_apart(self: &Rc<Self>, server: Box<Connection>) {
-        let Some(servers) = self.servers.upgrade() else { return self.lost() };
+        let Some(servers) = self.servers.upgrade() else { return };
         let pool = Rc::clone(self);
         servers.events.spawn(async move {
             match server.cancel.settle().await {
                 true => pool.give_back(server),
-                false => pool.end(),
+                false => pool.close(server),
             }
         });
     }
 
-    /// Looks after those who wait: one for all, as a timer for each would cost more than what most of them wait for.
+    /// Starts one task for all waiting clients, because a timer for each would cost more than most waits.
     fn watch(self: &Rc<Self>) {
         let Some(servers) = self.servers.upgrade().filter(|_| !self.watched.replace(true)) else {
             return;
         };
         let pool = Rc::clone(self);
         servers.events.spawn(async move {
-            while let Some(first) = pool.waiting.first() {
-                let left = first.patience.saturating_sub(first.since.elapsed());
-                tokio::time::sleep(left.min(WATCH)).await;
-                pool.send_away();
+            let timeouts = async {
+                while !pool.waiting.is_empty() {
+                    tokio::time::sleep(WATCH_INTERVAL).await;
+                    pool.serve_waiting();
+                    pool.expire_waits();
+                }
+            };
+            tokio::select! {
+                () = timeouts => {}
+                () = pool.exempt_lock_waiters() => {}
             }
+            pool.extra_size.set(0);
             pool.watched.set(false);
         });
     }
 
-    /// Tells those who have waited for too long.
-    fn send_away(&self) {
-        while let Some(first) = self.waiting.first()
-            && let waited = first.since.elapsed()
-            && waited >= first.patience
-        {
-            self.waiting.pop();
-            first.give(Err(CheckoutError::Timeout { waited, size: self.size_max() }));
+    fn expire_waits(&self) {
+        let (now, mut connecting) = (Instant::now(), self.connecting.borrow().clone());
+        self.waiting.fail(|waiter| {
+            let (waited, Claim { baseline, wanted, .. }) = (now - waiter.since, &waiter.claim);
+            // On a direct connection, `statement_timeout` does not include the login either.
+            let is_late = !reserve(&mut connecting, waiter)
+                && baseline.statement_timeout(wanted).is_some_and(|timeout| waited >= timeout);
+            match waited >= waiter.timeout {
+                true => Some(CheckoutError::Timeout { waited, size: self.size_max() }),
+                false => is_late.then_some(CheckoutError::StatementTimeout),
+            }
+        });
+    }
+
+    /// Repeatedly exempts the connections that wait for locks from the pool's size.
+    async fn exempt_lock_waiters(self: &Rc<Self>) {
+        let (Some(servers), Some(account)) = (self.servers.upgrade(), self.account.upgrade())
+        else {
+            return;
+        };
+        let mut interval = lock_waits::WAIT_MIN;
+        loop {
+            tokio::time::sleep(interval).await;
+            let held = || self.slots.held_for(lock_waits::WAIT_MIN).into_iter();
+            let pids = Vec::from_iter(held().map(|(pid, _)| pid));
+            if pids.is_empty() || self.slots.shared() < self.size_max() {
+                self.extra_size.update(|extra| extra / 2);
+                continue;
+            }
+            let blocked =
+                Box::pin(lock_waits::find(&servers, &account, &self.address, &pids)).await;
+            let blocked = blocked.unwrap_or_else(|error| {
+                tracing::debug!("could not check a full pool for lock waits: {error:#}");
+                Vec::new()
+            });
+            held()
+                .filter(|(pid, _)| blocked.contains(pid))
+                .for_each(|(_, slot)| self.slots.exempt(&slot));
+            self.extra_size.set(blocked.len());
+            self.serve_waiting();
+            interval = match blocked.is_empty() {
+                true => LOCK_CHECK_INTERVAL_MAX.min(2 * interval),
+                false => lock_waits::WAIT_MIN,
+            };
         }
     }
 
-    /// A connection that was lent has ended.
-    pub(crate) fn end(self: &Rc<Self>) {
-        self.lost();
+    /// Closes a connection that was checked out.
+    pub(crate) fn close(self: &Rc<Self>, server: Box<Connection>) {
+        drop(server);
         self.serve_waiting();
     }
 
-    /// Takes a new connection in that counts, and lends it to whoever opened it.
-    pub(crate) fn count_new(&self) {
-        self.open.set(self.open.get() + 1);
+    /// Adds the connection with which a login has validated a new startup packet.
+    pub(crate) fn adopt(self: &Rc<Self>, mut server: Box<Connection>, baseline: &Rc<Baseline>) {
+        server.slot = Some(self.slots.add());
+        self.latest.replace(Some(Rc::clone(baseline)));
+        self.give_back(server);
     }
 
-    fn lost(&self) {
-        self.open.set(self.open.get().saturating_sub(1));
-    }
-
-    /// Gives the first who wait what there is, and opens connections for the others as far as the size allows.
-    fn serve_waiting(self: &Rc<Self>) {
-        while let Some(waiter) = self.waiting.first() {
-            let Some(server) = self.take_idle(&waiter.wanted, waiter.guarded) else { break };
-            self.waiting.pop();
-            waiter.give(Ok(server));
+    /// Assigns idle connections to waiting clients, and opens connections for the others as far as the size allows.
+    pub(crate) fn serve_waiting(self: &Rc<Self>) {
+        if self.waiting.is_empty() {
+            return;
         }
-        let mut unserved = self.waiting.len();
-        unserved = unserved.saturating_sub(self.connecting.get());
-        while unserved > 0 {
-            if self.shared() >= self.size_max() {
-                // Idle ones that are left do not fit who waits: one makes room.
-                if self.idle.borrow_mut().pop().is_none() {
+        self.assign_idle();
+        let mut connecting = self.connecting.borrow().clone();
+        for waiter in (0..).map_while(|position| self.waiting.get(position)) {
+            if !reserve(&mut connecting, &waiter) && !self.connect_for(&waiter.claim) {
+                break;
+            }
+        }
+    }
+
+    /// Replacing a connection is expensive, so a client that can use it may overtake those that cannot.
+    fn assign_idle(&self) {
+        let (mut position, mut passed) = (0, None::<Rc<Waiter>>);
+        let mut connecting = self.connecting.borrow().clone();
+        while !self.idle.borrow().is_empty()
+            && let Some(waiter) = self.waiting.get(position)
+        {
+            if let Some(server) = self.take_idle(&waiter.claim) {
+                self.waiting.serve(position, server);
+                passed.iter().for_each(|first| first.overtaken.update(|count| count + 1));
+                continue;
+            }
+            if passed.is_none() && !reserve(&mut connecting, &waiter) {
+                if waiter.overtaken.get() >= OVERTAKES_MAX * self.size_max() {
                     return;
                 }
-                self.lost();
+                passed = Some(waiter);
             }
-            let Some(waiter) = self.waiting.first() else { return };
-            self.connect(Rc::clone(&waiter.baseline), Purpose::Waited);
-            unserved -= 1;
+            position += 1;
         }
     }
 
-    /// Opens connections until there are so many.
+    /// Opens a connection for a client, if necessary in place of an idle one. Returns false if the pool is full.
+    fn connect_for(self: &Rc<Self>, claim: &Claim) -> bool {
+        let Some(servers) = self.servers.upgrade() else { return false };
+        let (packet, mut baseline) = (&claim.baseline.packet, Rc::clone(&claim.baseline));
+        self.idle.borrow_mut().retain(|server| !server.usage.is_orphaned());
+        if self.slots.shared() >= self.size_max() {
+            let Some(old) = self.take_oldest() else { return false };
+            if old.packet.is_like(packet) && !old.packet.serves(packet) {
+                // Otherwise clients with different names would keep replacing each other's connections.
+                baseline = baseline.without_application(&servers.settings);
+            }
+        }
+        self.connect(baseline, Purpose::Waited);
+        true
+    }
+
+    fn take_oldest(&self) -> Option<Box<Connection>> {
+        let mut idle = self.idle.borrow_mut();
+        (!idle.is_empty()).then(|| idle.remove(0))
+    }
+
+    /// Opens connections until there are so many, with the startup packet of a recent client.
     pub(crate) fn fill(self: &Rc<Self>, least: usize) {
         let (Some(servers), Some(account)) = (self.servers.upgrade(), self.account.upgrade())
         else {
             return;
         };
-        let least = least.min(self.size_max());
-        if self.open.get() >= least {
-            return;
-        }
-        let baseline = Baseline::plain(&servers, &account);
-        while self.open.get() < least {
-            self.connect(Rc::clone(&baseline), Purpose::Ahead);
+        for _ in self.slots.open()..least.min(self.size_max()) {
+            let baseline =
+                match account.pools().iter().find_map(|pool| pool.latest.borrow().clone()) {
+                    Some(latest) => latest.without_application(&servers.settings),
+                    None => Baseline::plain(&servers, &account),
+                };
+            self.connect(baseline, Purpose::Ahead);
         }
     }
 
-    /// Opens a connection with this startup packet, which then goes to whoever waits first.
+    /// Opens a connection with this startup packet, for the first waiting client that can use it.
     fn connect(self: &Rc<Self>, baseline: Rc<Baseline>, purpose: Purpose) {
         let (Some(servers), Some(account)) = (self.servers.upgrade(), self.account.upgrade())
         else {
             return;
         };
-        self.open.set(self.open.get() + 1);
-        self.connecting.set(self.connecting.get() + 1);
-        let (pool, events) = (Rc::clone(self), Rc::clone(&servers.events));
+        self.connecting.borrow_mut().push(Rc::clone(&baseline));
+        let (pool, events, slot) = (Rc::clone(self), Rc::clone(&servers.events), self.slots.add());
         events.spawn(async move {
             let opened =
                 connection::open_for(&account, &pool.address, &baseline.parameters, &servers).await;
-            pool.connecting.set(pool.connecting.get() - 1);
+            remove_first(&mut pool.connecting.borrow_mut(), |other| Rc::ptr_eq(other, &baseline));
             match opened {
                 Ok(opened) => {
                     servers.reached(pool.address.node);
                     let mut server = opened.server;
+                    server.slot = Some(slot);
                     server.reported = servers.settings.intern(Settings::clone(&server.reported));
                     server.reported_first = Rc::clone(&server.reported);
                     server.startup = Rc::clone(&baseline.settings);
@@ -313,57 +389,77 @@ impl Pool {
                     pool.give_back(Box::new(server));
                 }
                 Err(error) => {
+                    drop(slot);
                     servers.failed_to_reach(pool.address.node, &error);
-                    pool.lost();
+                    if error.is_passing() && pool.has_established() {
+                        pool.reduce_size(pool.slots.shared());
+                    }
                     match purpose {
                         Purpose::Waited => {
                             servers.make_room(&account.user, &error);
-                            pool.fail(&error);
+                            pool.fail(&baseline, &error);
                         }
-                        Purpose::Ahead => {
-                            if matches!(error, ConnectError::Refused { .. }) {
-                                account.cool();
-                            }
-                            pool.serve_waiting();
+                        Purpose::Ahead if matches!(error, ConnectError::Refused { .. }) => {
+                            account.cool()
                         }
+                        Purpose::Ahead => {}
                     }
+                    pool.serve_waiting();
                 }
             }
         });
     }
 
-    /// A connection could not be opened: whoever waits is told, unless other connections are there to wait for.
-    fn fail(self: &Rc<Self>, error: &ConnectError) {
-        if error.is_passing() && self.shared() > self.connecting.get() {
+    /// Reports a failed attempt to the clients that it concerns, unless they can wait for other connections.
+    fn fail(&self, baseline: &Baseline, error: &ConnectError) {
+        if error.is_passing() && self.has_established() {
             return;
         }
-        for waiter in self.waiting.take() {
-            waiter.give(Err(CheckoutError::Connect(error.clone())));
+        self.waiting.fail(|waiter| {
+            (error.is_passing() || baseline.packet.serves(&waiter.claim.baseline.packet))
+                .then(|| CheckoutError::Connect(error.clone()))
+        });
+    }
+
+    /// Frees connections for other pools on a full server. A busy pool has no idle ones, and shrinks by a quarter.
+    pub(crate) fn make_room(self: &Rc<Self>) {
+        self.close_idle();
+        let established = self.slots.shared() - self.connecting.borrow().len();
+        let is_shrinking =
+            self.reduced_size.get().is_some_and(|(_, since)| since.elapsed() < WATCH_INTERVAL);
+        if established > 1 && !is_shrinking {
+            self.reduce_size(established * 3 / 4);
         }
+    }
+
+    fn has_established(&self) -> bool {
+        self.slots.shared() > self.connecting.borrow().len()
+    }
+
+    fn reduce_size(&self, size: usize) {
+        self.reduced_size.set(Some((size.min(self.size_max()), Instant::now())));
     }
 
     fn size_max(&self) -> usize {
+        match self.reduced_size.get() {
+            Some((size, since)) if since.elapsed() < BACKOFF => return size,
+            Some(_) | None => self.reduced_size.set(None),
+        }
         let size = self.account.upgrade().map_or(1, |account| account.pooling.get().size);
         self.servers.upgrade().map_or(1, |servers| servers.part_of(size).max(1))
+            + self.extra_size.get()
     }
 
-    /// Whether a connection must go since there may be fewer now.
-    fn is_one_too_many(&self) -> bool {
-        if self.shrinks.get() && self.shared() <= self.size_max() {
-            self.shrinks.set(false);
-        }
-        self.shrinks.get()
+    fn close_surplus(&self) {
+        while self.slots.shared() > self.size_max() && self.take_oldest().is_some() {}
     }
 
-    /// The size may be another one now: closes what is idle and too much, and opens for those who wait.
+    /// Applies a new configuration.
     pub(crate) fn fit(self: &Rc<Self>) {
-        self.shrinks.set(true);
         if let Some(servers) = self.servers.upgrade() {
             self.lifetime.set(lifetime(&servers));
         }
-        while self.is_one_too_many() && self.idle.borrow_mut().pop().is_some() {
-            self.lost();
-        }
+        self.close_surplus();
         self.serve_waiting();
     }
 
@@ -376,30 +472,18 @@ impl Pool {
     /// Closes idle connections that have been so for too long, but for the `least` that there should be, or live for
     /// too long, or have ended.
     pub(crate) fn sweep(self: &Rc<Self>, idle_max: Duration, least: usize) {
-        let mut spare = self.open.get().saturating_sub(least);
+        let mut spare = self.slots.open().saturating_sub(least);
         let now = Instant::now();
         let keep = |server: &mut Box<Connection>| {
-            if self.is_worn_out(server, now) || server.io.has_news() {
+            if self.is_worn_out(server, now) || server.usage.is_orphaned() || server.io.has_news() {
                 return false;
             }
             let unused = !idle_max.is_zero() && server.used.elapsed() >= idle_max && spare > 0;
             spare -= usize::from(unused);
             !unused
         };
-        let before = self.idle.borrow().len();
         self.idle.borrow_mut().retain_mut(keep);
-        let closed = before - self.idle.borrow().len();
-        for _ in 0..closed {
-            self.lost();
-        }
         self.serve_waiting();
-    }
-
-    /// Sets [`Connection::must_check_role`] for the connections that have been idle for this long.
-    pub(crate) fn require_role_check(&self, idle_min: Duration) {
-        for server in self.idle.borrow_mut().iter_mut() {
-            server.must_check_role |= server.used.elapsed() >= idle_min;
-        }
     }
 
     /// Closes all idle connections, and lets those that are lent end when they come back.
@@ -410,8 +494,7 @@ impl Pool {
 
     /// Closes the connections that nobody has now.
     pub(crate) fn close_idle(self: &Rc<Self>) {
-        let closed = std::mem::take(&mut *self.idle.borrow_mut());
-        closed.iter().for_each(|_| self.lost());
+        self.idle.borrow_mut().clear();
         self.sweep_listener();
         self.serve_waiting();
     }
@@ -454,12 +537,21 @@ impl Pool {
 
     pub(crate) fn counts(&self) -> Counts {
         Counts {
-            open: self.open.get(),
+            open: self.slots.open(),
             idle: self.idle.borrow().len(),
-            connecting: self.connecting.get(),
+            connecting: self.connecting.borrow().len(),
             waiting: self.waiting.len(),
         }
     }
+}
+
+/// Reserves one of the connections that are being opened for a client. Returns whether one is suitable.
+fn reserve(connecting: &mut Vec<Rc<Baseline>>, waiter: &Waiter) -> bool {
+    remove_first(connecting, |baseline| baseline.packet.serves(&waiter.claim.baseline.packet))
+}
+
+fn remove_first(list: &mut Vec<Rc<Baseline>>, matches: impl Fn(&Rc<Baseline>) -> bool) -> bool {
+    list.iter().position(matches).map(|at| list.swap_remove(at)).is_some()
 }
 
 /// A client's position in the queue. Dropping it leaves the queue and releases a connection that was just assigned.

@@ -4,7 +4,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use synapsedb_core::ids::NodeId;
@@ -70,6 +70,15 @@ pub(crate) fn killed() -> Failure {
         message: "terminating connection due to administrator command".to_owned(),
         hint: String::new(),
     }
+}
+
+/// The client has canceled a request that no server has received.
+pub(crate) fn canceled() -> Failure {
+    Failure::new(
+        "57014",
+        "canceling statement due to user request".to_owned(),
+        "Nothing was sent to a server.",
+    )
 }
 
 /// A session that cannot move must end.
@@ -164,6 +173,8 @@ pub(crate) struct SessionEntry {
     pub(crate) uses_shard_map: Cell<bool>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
+    /// A cancel request has arrived since it began to wait for a server connection.
+    is_canceled: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -188,6 +199,7 @@ impl SessionEntry {
             uses_shard_map: Cell::new(false),
             end: Cell::new(None),
             missed: Cell::new(false),
+            is_canceled: Cell::new(false),
             waker: RefCell::default(),
         }
     }
@@ -203,10 +215,28 @@ impl SessionEntry {
         self.wake();
     }
 
-    /// Cancels the session's global commit, if one is in progress.
+    /// Cancels the session's global commit or its wait for a server connection, if one is in progress.
     pub(crate) fn cancel_commit(&self) {
         if let Some(commit) = &*self.commit.borrow() {
             commit.cancel();
+        }
+        self.is_canceled.set(true);
+        self.wake();
+    }
+
+    /// Completes at the next cancel request.
+    pub(crate) fn canceled(&self) -> impl Future<Output = ()> {
+        self.is_canceled.set(false);
+        std::future::poll_fn(|cx| {
+            self.register(cx);
+            if self.is_canceled.get() { Poll::Ready(()) } else { Poll::Pending }
+        })
+    }
+
+    fn register(&self, cx: &Context<'_>) {
+        let mut waker = self.waker.borrow_mut();
+        if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            *waker = Some(cx.waker().clone());
         }
     }
 
@@ -273,10 +303,7 @@ impl SessionEntry {
 
     /// What the session was told; it is woken when it is told more.
     pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<EndRequest> {
-        let mut waker = self.waker.borrow_mut();
-        if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            *waker = Some(cx.waker().clone());
-        }
+        self.register(cx);
         self.end.get().or(self.missed.get().then_some(EndRequest::Missed))
     }
 

@@ -6,12 +6,22 @@ use std::rc::Rc;
 
 use synapsedb_pg::quote;
 
-use super::connection::{Connection, QueryError};
+use super::connection::{Connection, QueryError, RoutinePlans};
+use super::isolation::Leftover;
 use super::settings::{Interner, Settings, difference};
 
-/// The reasons for which a session keeps its connection, as `state.sql` gives them.
-const PINS: [&str; 4] =
-    ["temporary tables", "advisory locks", "cursors WITH HOLD", "prepared statements by PREPARE"];
+pub(crate) const TEMPORARY_SCHEMA: &str = "pg_temp as the current schema";
+pub(crate) const IS_IN_TEMPORARY_SCHEMA: &str = include_str!("temporary_schema.sql");
+pub(crate) const PREPARED: &str = "prepared statements by PREPARE";
+/// The reasons for which a session keeps its connection, as `session_state.sql` gives them.
+const PINS: [&str; 6] = [
+    "temporary tables",
+    TEMPORARY_SCHEMA,
+    "temporary replication slots",
+    "advisory locks",
+    "cursors WITH HOLD",
+    PREPARED,
+];
 
 /// The setting by which a server refuses to write for whoever was taken for a reader.
 const GUARD: &str = "default_transaction_read_only";
@@ -50,14 +60,7 @@ pub(crate) async fn look(
     names: &BTreeSet<String>,
     interner: &Interner,
 ) -> Result<SessionState, QueryError> {
-    let mut sql = include_str!("session_state.sql").to_owned();
-    for name in names {
-        let (condition, name) = (is_unlisted(name), quote::literal(name));
-        let _ = write!(
-            sql,
-            " union all select 'custom', {name}, pg_catalog.current_setting({name}, true) where {condition}"
-        );
-    }
+    let sql = state_query(server, user, names);
     let rows = ask_in_utf8(server, &sql).await?;
     server.reported = interner.intern(Settings::clone(&server.reported));
     let mut found = SessionState::default();
@@ -71,7 +74,10 @@ pub(crate) async fn look(
                 "client" => {
                     applied.insert(name.clone(), value.clone());
                 }
-                "session" => {
+                "session" | "privileged" => {
+                    if kind == "privileged" {
+                        found.pin = Some("a parameter that the role cannot set");
+                    }
                     applied.insert(name.clone(), value.clone());
                     found.session.insert(name.clone(), value.clone());
                 }
@@ -107,6 +113,25 @@ pub(crate) async fn look(
     }
     server.applied = interner.intern(applied);
     Ok(found)
+}
+
+fn state_query(server: &Connection, user: &str, names: &BTreeSet<String>) -> String {
+    let role = server.initial_role.as_deref();
+    let parts = [
+        ("user", &*quote::literal(user)),
+        ("initial_role", &*quote::literal(role.unwrap_or_default())),
+        ("initial_user", &*quote::literal(role.filter(|role| *role != "none").unwrap_or(user))),
+        ("is_in_temporary_schema", IS_IN_TEMPORARY_SCHEMA),
+    ];
+    let mut sql = quote::fill(include_str!("session_state.sql"), &parts);
+    for name in names {
+        let (condition, name) = (is_unlisted(name), quote::literal(name));
+        let _ = write!(
+            sql,
+            " union all select 'custom', {name}, pg_catalog.current_setting({name}, true) where {condition}"
+        );
+    }
+    sql
 }
 
 /// The condition that `pg_settings` lacks a parameter. Only that view shows whether a session has set an extension's.
@@ -181,7 +206,10 @@ fn other_encoding(server: &Connection) -> Option<String> {
 ///
 /// # Errors
 /// The connection broke.
-pub(crate) async fn reset(server: &mut Connection, interner: &Interner) -> Result<(), QueryError> {
+pub(crate) async fn reset_settings(
+    server: &mut Connection,
+    interner: &Interner,
+) -> Result<(), QueryError> {
     server.ask("RESET ALL").await?;
     let mut left = Settings::clone(&server.startup);
     // RESET ALL leaves these alone.
@@ -193,6 +221,50 @@ pub(crate) async fn reset(server: &mut Connection, interner: &Interner) -> Resul
     (server.applied, server.guarded) = (interner.intern(left), false);
     server.reported = interner.intern(Settings::clone(&server.reported));
     Ok(())
+}
+
+/// Removes the previous client's state. If possible, the same round trip applies the next client's settings.
+///
+/// # Errors
+/// The connection broke, or the server's error. The connection must then be closed.
+pub(crate) async fn reset(
+    server: &mut Connection,
+    wanted: &Rc<Settings>,
+    interner: &Interner,
+) -> Result<(), QueryError> {
+    let mut sql = include_str!("reset.sql").to_owned();
+    // `SequenceValues` decides whether preallocated values are discarded.
+    server.residue.take_if(|residue| !residue.has_cache);
+    if server.residue.is_none() {
+        sql.push_str("discard sequences;");
+    }
+    if server.usage.leftover == Leftover::Seed {
+        let _ = write!(sql, "select pg_catalog.setseed({});", rand::random::<f64>());
+    }
+    let settings = difference(&server.startup, wanted);
+    // The server reads the whole string in the previous client's encoding.
+    let is_readable = other_encoding(server).is_none() || settings.is_ascii();
+    if is_readable {
+        sql.push_str(&settings);
+    }
+    if server.guarded {
+        reveal_guard(server);
+    }
+    server.ask(&sql).await?;
+    server.applied = Rc::clone(if is_readable { wanted } else { &server.startup });
+    server.reported = interner.intern(Settings::clone(&server.reported));
+    server.usage.note_reset();
+    server.routine_plans = RoutinePlans::None;
+    server.heard.clear();
+    Ok(())
+}
+
+/// Records the value that the server last reported for the guard, which is about to be reset.
+fn reveal_guard(server: &mut Connection) {
+    server.guarded = false;
+    if let Some(value) = Rc::make_mut(&mut server.reported).get_mut(GUARD) {
+        *value = "on".to_owned();
+    }
 }
 
 /// Gives a connection these settings; `guarded` also that it refuses to write.
@@ -211,11 +283,7 @@ pub(crate) async fn restore(
     if server.guarded && (!guarded || is_hidden) {
         sql.push_str("RESET default_transaction_read_only;");
         Rc::make_mut(&mut applied).remove(GUARD);
-        server.guarded = false;
-        // That was the last that it has said of it, and what stays so it does not say again.
-        if let Some(said) = Rc::make_mut(&mut server.reported).get_mut(GUARD) {
-            *said = "on".to_owned();
-        }
+        reveal_guard(server);
     }
     if other_encoding(server).is_some() && !Rc::ptr_eq(&applied, wanted) {
         // The server would read the values in the encoding of the client before.

@@ -15,9 +15,7 @@ pub(crate) type Settings = BTreeMap<String, String>;
 const AUTHORITY: [&str; 2] = ["session_authorization", "role"];
 
 pub(crate) const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
-/// The value of [`COMMIT_SCOPE`] in the client's startup packet. Only clients that agree on it share connections, so
-/// that RESET never falls back to a weaker scope than the client has requested.
-pub(crate) const INITIAL_COMMIT_SCOPE: &str = "synapsedb.initial_commit_scope";
+pub(crate) const APPLICATION: &str = "application_name";
 
 /// Whether a value of [`COMMIT_SCOPE`] selects the local commit. The value is empty after RESET.
 pub(crate) fn is_local_scope(value: &str) -> bool {
@@ -55,26 +53,25 @@ impl Interner {
     }
 }
 
-/// Whether a connection that was opened with these startup settings can serve a client: a setting of its startup
-/// packet has no other value to go back to, so the client must want one for each.
-pub(crate) fn can_serve(startup: &Settings, wanted: &Settings) -> bool {
-    startup.keys().all(|name| wanted.contains_key(name))
-        && startup.get(INITIAL_COMMIT_SCOPE) == wanted.get(INITIAL_COMMIT_SCOPE)
+/// The settings other than `application_name`.
+pub(crate) fn without_application(settings: &Settings) -> impl Iterator<Item = (&String, &String)> {
+    settings.iter().filter(|(name, _)| *name != APPLICATION)
 }
 
 /// The statements that turn a connection with `applied` into one with `wanted`; empty when it has them.
 pub(crate) fn difference(applied: &Settings, wanted: &Settings) -> String {
     let mut sql = String::new();
-    let gone = |name: &&String| !wanted.contains_key(*name);
-    let (authority, others): (Vec<&String>, Vec<&String>) =
-        applied.keys().filter(gone).partition(|name| AUTHORITY.contains(&name.as_str()));
-    // Whoever was made less by SET ROLE may not be allowed to set the rest.
     let changed = |name: &str| applied.get(name) != wanted.get(name);
-    let any = applied.keys().chain(wanted.keys()).any(|name| changed(name));
-    if any && applied.contains_key("role") && !authority.iter().any(|name| *name == "role") {
+    let any = applied != wanted;
+    // The current role may lack the privilege to set the other parameters.
+    if any && applied.contains_key("session_authorization") {
+        sql.push_str("RESET session_authorization;");
+    }
+    if any && AUTHORITY.iter().any(|name| applied.contains_key(*name)) {
         sql.push_str("RESET role;");
     }
-    for name in authority.into_iter().chain(others) {
+    let gone = |name: &&String| !wanted.contains_key(*name) && !AUTHORITY.contains(&name.as_str());
+    for name in applied.keys().filter(gone) {
         let _ = write!(sql, "RESET {};", dotted(name));
     }
     let mut set = |name: &str, value: &str| {
@@ -133,18 +130,10 @@ mod tests {
         let role = settings(&[("role", "a"), ("work_mem", "64")]);
         let other = settings(&[("role", "a"), ("work_mem", "65")]);
         assert_eq!(difference(&plain, &role), "SELECT pg_catalog.set_config('role','a',false)");
-        assert_eq!(difference(&role, &plain), "RESET \"role\";");
+        assert_eq!(difference(&role, &plain), "RESET role;");
         assert_eq!(
             difference(&role, &other),
             "RESET role;SELECT pg_catalog.set_config('work_mem','65',false),pg_catalog.set_config('role','a',false)"
         );
-    }
-
-    #[test]
-    fn a_startup_setting_must_be_overridden() {
-        let startup = settings(&[("TimeZone", "UTC")]);
-        assert!(can_serve(&startup, &settings(&[("TimeZone", "Europe/Rome"), ("x", "y")])));
-        assert!(!can_serve(&startup, &Settings::new()));
-        assert!(can_serve(&Settings::new(), &startup));
     }
 }

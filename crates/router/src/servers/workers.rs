@@ -46,7 +46,7 @@ pub(crate) enum AdminCommand {
     KillClient(u32),
     /// Closes the connections to a database that nobody has now.
     CloseIdle(String),
-    /// Closes the idle connections of one role, or of all.
+    /// Closes the idle connections of one role, or of all, and shrinks their busy pools for a moment.
     CloseIdleOf(Option<String>),
     /// Changes nothing: tells how many transactions that may write are open on a node.
     Writing(NodeId),

@@ -356,6 +356,7 @@ impl ResponseForwarder<'_> {
         }
         match tag {
             backend::COMMAND_COMPLETE => {
+                server.usage.has_inherited_plans &= body != b"DISCARD PLANS\0";
                 server.expected.marked();
                 true
             }
@@ -378,10 +379,15 @@ impl ResponseForwarder<'_> {
     }
 
     fn completed(&mut self, server: &mut Connection, body: &[u8]) -> Action {
+        if body == b"DISCARD PLANS\0" && std::mem::take(&mut self.statements.preamble.is_inline) {
+            server.usage.has_inherited_plans = false;
+            return Action::Drop;
+        }
         if self.commit.hides_tag() {
             return Action::Drop;
         }
         self.commit.requests.complete();
+        self.settings.unsaved.note_response(matches!(body, b"COMMIT\0" | b"PREPARE TRANSACTION\0"));
         self.completion.note_tag(self.context, self.settings, body);
         if matches!(body, b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0") {
             self.sequences.saved.clear();
@@ -513,6 +519,7 @@ impl ResponseForwarder<'_> {
         if status == b'I' {
             add(&self.context.account.counters.transactions, 1);
             self.routing.transaction_ended();
+            self.settings.unsaved.note_response(true);
             let has_written = self.split.may_have_written(self.context, self.settings.traits());
             self.routing.note_write(has_written);
             self.sequences.transaction_ended();

@@ -101,6 +101,11 @@ impl SessionEffects {
         self.catalog.snapshot().catalog.total().has(any)
     }
 
+    /// Like [`Self::exist`], but also true if the catalog could not be read.
+    pub(super) fn may_exist(&self, any: &[Effect]) -> bool {
+        self.rejected_at.is_some() || self.exist(any)
+    }
+
     /// The combined effects of the stored code on a node.
     pub(super) fn total_on(&self, node: NodeId) -> Effects {
         self.database.on(node).snapshot().catalog.total().clone()

@@ -355,3 +355,75 @@ async fn what_a_prepared_statement_sets_is_nobody_elses_meaning() {
     assert_eq!(moment(&one, kept).await, utc);
     running.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_transaction_on_a_former_primary_loses_no_state() {
+    let servers = [Server::start(), Server::start()];
+    let config = Config { primary_change_grace_ms: 60_000, ..config() };
+    let running = start(config, &servers.each_ref().map(Server::address), Some(1));
+    let tenant = running.connect(Endpoint::Write).await;
+    let holder = running.connect(Endpoint::Write).await;
+    tenant.batch_execute("begin; set app.tenant = 'a'").await.unwrap();
+    holder.batch_execute("begin; select pg_advisory_lock(1)").await.unwrap();
+    running.appoint(Some(2));
+    assert_eq!(server_port(&running.connect(Endpoint::Write).await).await, servers[1].port);
+    tenant.batch_execute("commit").await.unwrap();
+    assert_eq!(value(&tenant, "show app.tenant").await, "a");
+    let _ = holder.batch_execute("commit").await;
+    holder.batch_execute("select 1").await.unwrap_err();
+    running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn losing_unsaved_state_ends_the_session() {
+    let server = Server::start();
+    let (running, clients) = crowd::<3>(&server).await;
+    for (client, (sql, continues)) in clients.iter().zip([
+        ("begin; set app.tenant = 'a'", true),
+        ("begin; set app.tenant = 'a'; commit; begin", false),
+        ("begin; select pg_advisory_lock(1)", false),
+    ]) {
+        client.batch_execute(sql).await.unwrap();
+        let pid = value(client, "select pg_backend_pid()").await;
+        server::kill_softly(&server, pid.parse().unwrap()).await;
+        client.batch_execute("select 1").await.unwrap_err();
+        assert_eq!(client.batch_execute("rollback").await.is_ok(), continues, "{sql}");
+    }
+    running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_pool_yields_connections_to_another_database() {
+    let server = Server::start();
+    let config =
+        Config { write_wait_ms: 60_000, startup_timeout_ms: 60_000, workers: 1, ..config() };
+    let running = start(config, &[server.address()], Some(1));
+    let admin = running.connect(Endpoint::Write).await;
+    admin.batch_execute("create role app login password 'app'").await.unwrap();
+    let connect = async |database: &str| {
+        let port = running.port(Endpoint::Write);
+        let url = format!("postgresql://app:app@127.0.0.1:{port}/{database}");
+        let (client, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        client
+    };
+    let (other, mut busy) = (connect("template1").await, Vec::new());
+    for _ in 0..12 {
+        busy.push(connect("postgres").await);
+    }
+    admin.batch_execute("alter role app connection limit 4").await.unwrap();
+    let load = busy
+        .iter()
+        .map(async |client| while client.batch_execute("select pg_sleep(0.02)").await.is_ok() {});
+    let request = async {
+        let is_full = "select count(*) filter (where datname = 'postgres') >= 3 and bool_and(datname = 'postgres')
+            from pg_stat_activity where usename = 'app'";
+        while value(&admin, is_full).await != "t" {}
+        value(&other, "select 1").await
+    };
+    tokio::select! {
+        _ = futures_util::future::join_all(load) => panic!("the busy clients have failed"),
+        result = request => assert_eq!(result, "1"),
+    }
+    running.end().await;
+}

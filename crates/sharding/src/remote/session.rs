@@ -35,10 +35,19 @@ struct Session {
     agent: Arc<Agent>,
     connection: Connection,
     roles: BTreeSet<String>,
+    /// The context under which the connection has cached its plans.
+    context: Option<BranchContext>,
     in_transaction: bool,
     cut: Option<Cut>,
     /// How long the next command may take to arrive.
     patience: Duration,
+}
+
+/// The settings of the client for which a branch runs. The server itself replans for another role or search path.
+#[derive(PartialEq, serde::Deserialize)]
+struct BranchContext {
+    #[serde(default)]
+    settings: serde_json::Value,
 }
 
 /// Serves a link until it is closed.
@@ -59,6 +68,7 @@ async fn run(
         agent,
         connection,
         roles: BTreeSet::new(),
+        context: None,
         in_transaction: false,
         cut: None,
         patience: IDLE_MAX,
@@ -162,8 +172,11 @@ impl Session {
             true => ("savepoint branch;", "rollback to branch; release branch"),
             false => self.catch_up().await.map(|()| (BEGIN, "rollback"))?,
         };
+        let previous = self.context.replace(serde_json::from_str(branch)?);
+        let discard = if previous == self.context { "" } else { "discard plans;" };
         let (branch, shards) = (quote::literal(branch), shards.0.cast_signed());
-        let sql = format!("{begin} select * from synapsedb.run_branch({branch}, '{shards}')");
+        let sql =
+            format!("{begin} {discard} select * from synapsedb.run_branch({branch}, '{shards}')");
         let response = self.stream(&sql, output).await?;
         self.connection.query(end).await?;
         Ok(response)

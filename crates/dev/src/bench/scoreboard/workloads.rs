@@ -11,6 +11,16 @@ pub(super) struct Workload {
 }
 
 const SELECT: &str = "select balance from tenant where id = :k;";
+/// pgbench initializes `scale` for each client, so only a client's first transaction sets the parameter.
+const SELECT_SET: &str = r"\if :scale > 0
+    \set scale 0
+    select set_config('app.tenant', :client_id::text, false);
+    \endif
+    select balance from tenant where id = :k;";
+const SELECT_SET_LOCAL: &str = "begin;
+    select set_config('app.tenant', :client_id::text, true);
+    select balance from tenant where id = :k;
+    commit;";
 const TENANT: &str = "begin;
     select balance from tenant where id = :k;
     update tenant set balance = balance + 1 where id = :k;
@@ -37,8 +47,10 @@ const fn plain(name: &'static str, script: &'static str) -> Workload {
     Workload { name, script, settings: "", preparation: None }
 }
 
-pub(super) const WORKLOADS: [Workload; 11] = [
+pub(super) const WORKLOADS: [Workload; 13] = [
     plain("select", SELECT),
+    plain("select-set", SELECT_SET),
+    plain("select-set-local", SELECT_SET_LOCAL),
     plain("insert", "insert into event (customer, note) values (:k, 'a note');"),
     plain("order", ORDER),
     plain("order-enum", ENUM_ORDER),

@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
+use crate::sql::lexer::is_any;
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
@@ -24,6 +25,16 @@ const DEPTH_MAX: u32 = 4;
 const WITH_HOLD: i64 = 0x20;
 /// PostgreSQL's `ShareLock`, the weakest mode that blocks writers.
 const SHARE_LOCK: i64 = 5;
+
+/// How `definitions.sql` starts the source of a routine in another language.
+const FOREIGN_SOURCE: &str = "execute unknown(";
+/// The words with which PL/Python, PL/Perl, PL/Tcl and PLV8 refer to variables that outlast a call.
+const SESSION_VARIABLES: [&str; 5] = ["GD", "SD", "_SHARED", "global", "globalThis"];
+const COMMANDS: &[&str] = &[
+    "select", "insert", "update", "delete", "merge", "with", "values", "table", "create", "alter",
+    "drop", "truncate", "grant", "revoke", "comment", "refresh", "analyze", "reindex", "copy",
+    "lock", "call", "explain", "set", "reset", "listen", "unlisten", "notify",
+];
 
 /// How code uses an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,9 +55,13 @@ pub(super) struct Analysis {
     pub(super) effects: Effects,
     /// The name [`COMPUTED`] stands for any relation.
     pub(super) uses: BTreeSet<(Access, String)>,
+    /// The types of the variables.
+    pub(super) types: BTreeSet<String>,
     depth: u32,
     /// Unknown code has mentioned a command with a SET clause.
     expects_set_clause: bool,
+    /// Unknown code, or a string in it, starts like an SQL command.
+    pub(super) mentions_command: bool,
 }
 
 impl Analysis {
@@ -70,6 +85,7 @@ impl Analysis {
         self.effects.insert_if(mentions_commit_scope(code.as_bytes()), E::MaySetScope);
         let code = code.replace("\\n", " ");
         let tokens = Tokens::of(code.as_bytes());
+        self.mentions_command |= is_command(code.as_bytes());
         for at in 0..tokens.len() {
             let name = tokens.name(at).unwrap_or_default();
             let target = || {
@@ -150,11 +166,19 @@ impl Analysis {
         self.effects.add(&Effects::of_commit_settings(body.as_bytes()));
         self.depth += 1;
         let (fragments, mut unresolved) = (plpgsql::fragments(body), Vec::new());
+        let mut computed = Vec::new();
         for fragment in &fragments {
-            let (Fragment::Static(sql) | Fragment::Dynamic(sql)) = fragment;
+            let sql = match fragment {
+                Fragment::Static(sql) | Fragment::Dynamic(sql) => sql,
+                Fragment::Type(name) => {
+                    self.types.insert(name.clone());
+                    continue;
+                }
+            };
             if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), fragment) {
                 let targets = &open(&tree[0]["stmt"]).1["target_list"];
                 let command = template::evaluate(&open(&targets[0]).1["val"]);
+                computed.extend(command.trim_start().starts_with(UNQUOTED).then_some(sql));
                 if command.contains(UNQUOTED) {
                     self.effects.insert(&[E::LocksAny, E::NodeLocal]);
                     unresolved.push(sql);
@@ -169,6 +193,17 @@ impl Analysis {
             // Any string constant may become part of a command.
             unresolved.into_iter().for_each(|sql| self.strings(sql));
         }
+        if body.starts_with(FOREIGN_SOURCE) {
+            self.foreign_code(body);
+        } else if computed.iter().any(|sql| !self.mentions_command || is_fetched(sql, body)) {
+            self.effects.insert(&[E::RunsHiddenCommand]);
+        }
+    }
+
+    fn foreign_code(&mut self, source: &str) {
+        self.effects.insert(&[E::RunsForeignCode]);
+        let mut words = source.split(|it: char| !it.is_alphanumeric() && it != '_');
+        self.effects.insert_if(words.any(|it| SESSION_VARIABLES.contains(&it)), E::UsesVariables);
     }
 
     fn statement(&mut self, sql: &str) -> Option<Value> {
@@ -260,11 +295,9 @@ impl Analysis {
                 let name = text(&fields["name"]);
                 let is_transaction = fields["kind"] == VariableSetKind::VarSetMulti as i32
                     && name.starts_with("TRANSACTION");
-                self.set(
-                    name,
-                    !name.contains(COMPUTED),
-                    fields["is_local"] == true || is_transaction,
-                );
+                if !is_transaction {
+                    self.set(name, !name.contains(COMPUTED), fields["is_local"] == true);
+                }
             }
             "DeclareCursorStmt" => {
                 let holds = fields["options"].as_i64().is_none_or(|bits| bits & WITH_HOLD != 0);
@@ -339,7 +372,10 @@ impl Analysis {
         self.effects.insert(&[E::Volatile]);
         match (option("language"), option("as").unwrap_or_default()) {
             (None | Some("plpgsql"), body) => self.routine(body),
-            (Some(_), body) => self.opaque(body),
+            (Some(_), body) => {
+                self.opaque(body);
+                self.foreign_code(body);
+            }
         }
     }
 
@@ -349,7 +385,9 @@ impl Analysis {
         self.effects.insert_if(is_known && name == COMMIT_SCOPE, E::SetsScope);
         self.effects.insert_if(!is_known && COMMIT_SCOPE.starts_with(prefix), E::MaySetScope);
         match (is_local, is_known) {
-            (true, _) => {}
+            // A rollback does not restore the seed.
+            _ if name == "seed" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),
+            (true, _) => self.effects.insert(&[E::SetsLocally]),
             (false, true) if name.contains('.') => {
                 self.effects.insert_item(Item::Setting(name.into()))
             }
@@ -372,6 +410,26 @@ impl Analysis {
             }
         }
     }
+}
+
+/// Whether a string starts like an SQL command. A single word is more likely a value, such as that of TG_OP.
+fn is_command(string: &[u8]) -> bool {
+    let mut words = string.trim_ascii_start().split(u8::is_ascii_whitespace);
+    let first = words.next().unwrap_or_default();
+    is_any(first.strip_prefix(b"(").unwrap_or(first), COMMANDS) && words.next().is_some()
+}
+
+/// Whether a routine fills the first variable of a [`Fragment::Dynamic`] from a query that shows no command.
+fn is_fetched(dynamic: &str, body: &str) -> bool {
+    let (variable, tokens) = (Tokens::of(dynamic.as_bytes()).name(1), Tokens::of(body.as_bytes()));
+    let positions = Vec::from_iter(0..tokens.len());
+    positions.split(|at| tokens.is(*at, &[";", "loop"])).any(|statement| {
+        let assigns = |at: &usize| {
+            tokens.is(*at, &["into", "strict", "for"]) && tokens.name(at + 1) == variable
+        };
+        statement.iter().any(assigns)
+            && !statement.iter().filter_map(|at| tokens.string(*at)).any(|it| is_command(&it))
+    })
 }
 
 /// A qualified name without its qualifiers.

@@ -78,11 +78,32 @@ impl Analyzer {
                 "view" | "read" => graph.define(Access::Read, name, &dependency(code)),
                 "write" => graph.define(Access::Write, name, &dependency(code)),
                 "insert" => graph.define(Access::Insert, name, &dependency(code)),
+                // The server replans by itself for another search path.
+                "setting" if code != "search_path" => graph.add(name, Effect::SetsLocally),
                 _ => {}
             }
         }
+        self.find_ambiguous_types(definitions, &mut graph);
         graph.propagate();
         graph.finish()
+    }
+
+    /// Marks the routines whose variables have different types for callers with different search paths.
+    fn find_ambiguous_types(&self, definitions: &[Definition], graph: &mut Graph) {
+        let of = |kind| definitions.iter().filter(move |it| it.0 == kind).map(|it| (&it.1, &it.2));
+        let ambiguous = BTreeSet::from_iter(of("ambiguous").map(|(name, _)| name));
+        let fixed =
+            BTreeSet::from_iter(of("setting").filter(|it| it.1 == "search_path").map(|it| it.0));
+        let mut copies = HashMap::new();
+        of("routine").for_each(|routine| *copies.entry(routine).or_insert(0) += 1);
+        // If each schema has its own copy of a routine, the search path selects the routine too.
+        for ((name, code), _) in copies.into_iter().filter(|(_, count)| *count == 1) {
+            if !fixed.contains(name)
+                && self.routines[code].types.iter().any(|it| ambiguous.contains(it))
+            {
+                graph.add(name, Effect::CachesTypes);
+            }
+        }
     }
 }
 
@@ -183,6 +204,12 @@ impl Graph {
         nodes
     }
 
+    fn add(&mut self, routine: &str, effect: Effect) {
+        let [call, ..] = self.nodes(routine);
+        self.catalog.effects[call].insert(&[effect]);
+        self.catalog.total.insert(&[effect]);
+    }
+
     fn define(&mut self, access: Access, name: &str, analysis: &Analysis) {
         let user = self.nodes(name)[access as usize];
         let mut effects = self.catalog.resolve_locks(&analysis.effects);
@@ -281,7 +308,13 @@ fn dependency(code: &str) -> Analysis {
 fn generalized(effects: &Effects) -> Effects {
     let mut general = effects.without_items();
     // One such table must not make every generic audit trigger fail or pin its session.
-    general.weaken(&[Effect::AdvisoryLock, Effect::SetsComputed, Effect::HoldsUnlisted]);
+    general.weaken(&[
+        Effect::AdvisoryLock,
+        Effect::SetsComputed,
+        Effect::HoldsUnlisted,
+        Effect::RunsHiddenCommand,
+        Effect::UsesVariables,
+    ]);
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),

@@ -3,6 +3,8 @@
 --   stable, volatile                  a function; the code is its schema
 --   routine                           the source of a routine; other languages appear as an unknown command
 --   call, view, read, write, insert   that use of the object also uses the object in the code
+--   setting                           a routine has a SET clause for the parameter in the code
+--   ambiguous                         several schemas have a type or a relation of this name
 -- Agents exchange these rows. Stored expressions are described by their dependencies, as printing them takes locks.
 with internal as (
     select array_agg(oid) as schemas from pg_namespace
@@ -70,6 +72,10 @@ union all select 'routine', proname, case
         '(^|/)(uuid-ossp|pgcrypto|citext|hstore|ltree|moddatetime|insert_username|lo|tcn|pg_uuidv7|vector',
         '|pg_stat_statements|pg_buffercache|pg_prewarm|pg_visibility|pg_freespacemap|pg_walinspect|pgstattuple',
         '|postgis-[0-9.]+|pgrowlocks|pageinspect|amcheck|sslinfo|tsm_system_rows|tsm_system_time)$')
+union all select 'setting', proname, split_part(clause, '=', 1) from routine, unnest(proconfig) clause
+union all select 'ambiguous', typname, '' from pg_type join pg_namespace n on n.oid = typnamespace
+    where typelem = 0 and nspname !~ '^pg_' and typnamespace <> all ((table internal)::oid[])
+    group by typname having count(*) > 1
 -- The notation row.function.
 union all select 'read', '.' || proname, format('%I()', proname) from routine
     where prokind = 'f' and pronargs - pronargdefaults <= 1

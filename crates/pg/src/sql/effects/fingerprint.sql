@@ -4,7 +4,7 @@ from (
     select 0::oid, concat(xmin, ctid) from pg_proc where oid >= 16384
     union all select 0, concat(xmin, ctid) from pg_operator where oid >= 16384
     union all select 0, concat(xmin, ctid) from pg_cast where oid >= 16384
-    union all select 0, concat(xmin, ctid) from pg_type where oid >= 16384 and typtype = 'd'
+    union all select 0, concat(xmin, ctid) from pg_type where oid >= 16384 and typtype in ('d', 'e')
     union all select ev_class, concat(xmin, ctid) from pg_rewrite where oid >= 16384
     -- A temporary view counts only if it uses a routine or another view.
     union all select 0, concat(w.xmin, w.ctid) from pg_rewrite w join pg_class c on c.oid = ev_class

@@ -11,6 +11,8 @@ pub(super) enum Fragment {
     Static(String),
     /// A SELECT of the command string of an EXECUTE.
     Dynamic(String),
+    /// Not a statement: the first identifier of a variable's type.
+    Type(String),
 }
 
 /// The SQL of a routine's body.
@@ -103,6 +105,7 @@ impl Body<'_> {
             };
         }
         let end = self.find(start, &["%", "for", "collate", "not", ":", "=", "default"]);
+        self.fragments.extend(self.tokens.name(start).map(Fragment::Type));
         if !self.tokens.is(end, &["%", "for"]) {
             // The type can be a domain with constraints.
             self.fragments

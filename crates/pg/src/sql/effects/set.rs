@@ -35,8 +35,16 @@ pub enum Effect {
     Releases,
     /// Creates session state that the server cannot list, such as a random seed or a `dblink` connection.
     HoldsUnlisted,
-    /// Releases such state.
-    ReleasesUnlisted,
+    /// Runs a command that appears nowhere in the code.
+    RunsHiddenCommand,
+    /// Runs compiled or interpreted code, which can keep state that SQL cannot reset.
+    RunsForeignCode,
+    /// Declares a variable of a type that exists in several schemas. A backend resolves the name only once.
+    CachesTypes,
+    /// Uses the session variables of an interpreter or an extension.
+    UsesVariables,
+    /// Changes a parameter for the transaction, which affects the plans that are cached meanwhile.
+    SetsLocally,
     /// Sets `client_min_messages` to `error`.
     SuppressesWarnings,
     /// Makes commits wait until other members have stored them.
@@ -111,6 +119,8 @@ impl Effects {
     pub fn of_function_call(oid: u32) -> Self {
         match oid {
             2880..=2883 | 2886..=2889 | 3089..=3096 => Self::of_built_in("pg_advisory_lock"),
+            1599 => Self::of_built_in("setseed"),
+            2078 => Self::of_built_in("set_config"),
             ..16384 => Self::default(),
             _ => Self::of(&[Effect::Unknown]),
         }
@@ -151,6 +161,31 @@ impl Effects {
         self.bits & !(1 << Effect::Volatile as u32) == 0 && self.items.is_empty()
     }
 
+    /// Whether all effects are known to leave no session state other than sequence values and caches.
+    pub fn is_stateless(&self) -> bool {
+        use Effect as E;
+        let stateless = bits(&[
+            E::Volatile,
+            E::Writes,
+            E::Unlogged,
+            E::AdvisoryLock,
+            E::NodeLocal,
+            E::LocksAny,
+            E::Draws,
+            E::DrawsAny,
+            E::SetsAnySequence,
+            E::ReadsSequence,
+            E::CachesTypes,
+        ]);
+        self.bits & !stateless == 0
+            && self.items.iter().all(|item| match item {
+                Item::Sequence(_) | Item::RowLock(_) | Item::TableLock(_) | Item::Missing(_) => {
+                    true
+                }
+                Item::Setting(_) => false,
+            })
+    }
+
     /// The effects on specific objects.
     pub fn items(&self) -> &[Item] {
         &self.items
@@ -181,6 +216,10 @@ impl Effects {
         }
     }
 
+    pub(super) fn remove(&mut self, effects: &[Effect]) {
+        self.bits &= !bits(effects);
+    }
+
     /// Replaces these effects with unknown ones.
     pub(super) fn weaken(&mut self, effects: &[Effect]) {
         if self.has(effects) {
@@ -205,12 +244,10 @@ impl Effects {
             | "dblink_connect_u"
             | "pg_backup_start"
             | "pg_replication_origin_session_setup" => &[E::Holds, E::HoldsUnlisted],
-            "dblink_disconnect" | "pg_backup_stop" | "pg_replication_origin_session_reset" => {
-                &[E::ReleasesUnlisted]
-            }
             "nextval" => &[E::Draws],
             "setval" => &[E::Draws, E::NodeLocal],
             "currval" | "lastval" => &[E::ReadsSequence],
+            _ if starts(&["pgv_"]) => &[E::Unknown, E::UsesVariables],
             _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown, E::LocksAny],
             _ if starts(&["pg_advisory_unlock", "lo_", "loread", "lowrite"]) => &[E::NodeLocal],
             _ if starts(&["pg_advisory_", "pg_try_advisory_"]) => &[E::AdvisoryLock, E::NodeLocal],

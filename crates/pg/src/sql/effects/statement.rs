@@ -54,6 +54,14 @@ impl Catalog {
             for (access, name) in mentioned.uses.iter().filter(|it| it.0 != Access::Read) {
                 self.add_known(*access, name, &mut effects);
             }
+            if mentioned.mentions_command && effects.has(&[E::RunsHiddenCommand]) {
+                // The statement supplies the command, which may in turn hide its state.
+                let settings = mentioned.effects.items().iter().cloned();
+                settings.for_each(|item| effects.insert_item(item));
+                if !mentioned.effects.has(&[E::SetsComputed, E::HoldsUnlisted]) {
+                    effects.remove(&[E::RunsHiddenCommand]);
+                }
+            }
         }
         effects
     }

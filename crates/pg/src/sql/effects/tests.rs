@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use super::analysis::{Access, Analysis};
 use super::{Analyzer, Catalog, Effect as E, Effects, Item};
 use crate::sql::traits::{Flags, Traits};
-use crate::sql::{statement, tree};
+use crate::sql::{set_targets, tree};
 
 fn catalog() -> Catalog {
     let definitions = [
@@ -68,10 +68,22 @@ fn routines_have_the_effects_of_their_statements() {
             "q := 'set app.' || a; execute q",
             &[E::Unknown, E::Sets, E::SetsComputed, E::LocksAny, E::NodeLocal],
         ),
-        ("perform set_config('app.' || a, b, true)", &[]),
-        ("perform set_config(a, b, true) from t", &[E::MaySetScope]),
+        ("perform set_config('app.' || a, b, true)", &[E::SetsLocally]),
+        ("perform set_config(a, b, true) from t", &[E::MaySetScope, E::SetsLocally]),
+        ("set local seed = 0.5", &[E::Holds, E::HoldsUnlisted]),
+        (
+            "execute (select command from t)",
+            &[E::Unknown, E::RunsHiddenCommand, E::LocksAny, E::NodeLocal],
+        ),
+        (
+            "execute unknown('GD[1] = a')",
+            &[E::Unknown, E::UsesVariables, E::RunsForeignCode, E::LocksAny, E::NodeLocal],
+        ),
         ("select set_config(name, '', false) from pg_settings", &[E::Sets]),
-        ("set local synapsedb.commit_scope = 'all'; commit", &[E::SetsScope, E::Commits]),
+        (
+            "set local synapsedb.commit_scope = 'all'; commit",
+            &[E::SetsScope, E::Commits, E::SetsLocally],
+        ),
         ("create temp table a () on commit drop", &[E::Writes]),
         ("select 1 into temp a", &[E::Writes, E::Holds]),
         ("declare c cursor with hold for select 1", &[E::Holds]),
@@ -156,6 +168,9 @@ fn statements_have_only_the_effects_of_code_that_they_can_reach() {
         ("call purge('t')", E::LocksAny, false),
         ("do $$ begin execute format('select %I()', a); end $$", E::LocksAny, true),
         ("select moddatetime()", E::Unknown, false),
+        ("select run(command) from t", E::RunsHiddenCommand, true),
+        ("select run('set app.' || a)", E::RunsHiddenCommand, true),
+        ("select run('delete from t')", E::RunsHiddenCommand, false),
         ("truncate other", E::Holds, false),
         ("TRUNCATE other CASCADE", E::Holds, true),
         ("do 'begin truncate other cascade; end'", E::Holds, true),
@@ -246,6 +261,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         let mut lexical = catalog.effects_of(text.as_bytes(), traits);
         for (flag, effect) in [
             (Flags::MAY_SET, E::Sets),
+            (Flags::SETS_LOCALLY, E::SetsLocally),
             (Flags::SETS_SCOPE, E::SetsScope),
             (Flags::MAY_HOLD, E::Holds),
             (Flags::MAY_RELEASE, E::Releases),
@@ -253,7 +269,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         ] {
             lexical.insert_if(traits.has(flag), effect);
         }
-        for name in statement::custom_names(text.as_bytes()) {
+        for name in set_targets::of(text.as_bytes()).into_iter().filter_map(|it| it.custom_name()) {
             lexical.insert_item(Item::Setting(name.into()));
         }
         let parsed = catalog.of_parsed(text.as_bytes());

@@ -13,6 +13,8 @@ use crate::servers::connection::Connection;
 use crate::servers::session_entry::{LOOK, Termination};
 use crate::session::commit::CommitState;
 use crate::session::context::SessionContext;
+use crate::session::settings::ClientSettings;
+use crate::session::settings::unsaved::UnsavedState;
 use crate::session::statements::SessionStatements;
 use crate::wire::messages::{self, Failure, HEADER_BYTES};
 
@@ -66,7 +68,7 @@ impl ClientStream {
     }
 
     /// Responds to the requests on a lost connection with their known outcome. The session continues unless the client
-    /// has received part of a message.
+    /// has received part of a message, or relies on session state that was lost.
     pub(crate) fn transaction_lost(
         &mut self,
         context: &SessionContext,
@@ -76,14 +78,35 @@ impl ClientStream {
         why: &str,
         known: CommitStatus,
     ) -> Option<Termination> {
-        let (pending, completed) = commit.requests.lose();
         statements.named.skip_all();
         if lost.is_cut {
+            commit.requests.lose();
             return Some(Termination::quietly(EndedBy::ServerLost));
         }
+        let may_have_committed =
+            (lost.cycles > 0 || self.inbox.is_batch_open()) && lost.may_have_committed();
+        self.report_outcome(context, commit, lost, why, known);
+        lost.unsaved.is_lost(if may_have_committed { known } else { CommitStatus::Aborted }).then(
+            || {
+                let message =
+                    format!("terminating connection because its session state was lost: {why}");
+                Termination::telling(EndedBy::ServerLost, &Failure::new("08006", message, LOOK))
+            },
+        )
+    }
+
+    fn report_outcome(
+        &mut self,
+        context: &SessionContext,
+        commit: &mut CommitState,
+        lost: &LostConnection,
+        why: &str,
+        known: CommitStatus,
+    ) {
+        let (pending, completed) = commit.requests.lose();
         let in_transaction = lost.status != b'I';
         if lost.cycles == 0 && !self.inbox.is_batch_open() && !in_transaction {
-            return None;
+            return;
         }
         let in_flight = lost.cycles > 0 || self.inbox.is_batch_open();
         let failure = lost.failure(in_flight, why, known);
@@ -113,7 +136,7 @@ impl ClientStream {
                 self.responder.ready(&mut self.unsent);
                 if cycles == 0 && !self.inbox.is_batch_open() && !chains {
                     self.inbox.discard_rest();
-                    return None;
+                    return;
                 }
             }
         }
@@ -130,7 +153,6 @@ impl ClientStream {
         }
         self.inbox.discard_rest();
         self.inbox.set_batch_open(false);
-        None
     }
 }
 
@@ -154,6 +176,7 @@ pub(crate) struct LostConnection {
     /// Nothing in flight can commit: it begins a transaction block, or the router is withholding the commit.
     cannot_commit: bool,
     traits: Flags,
+    unsaved: UnsavedState,
 }
 
 impl LostConnection {
@@ -161,10 +184,12 @@ impl LostConnection {
         context: &SessionContext,
         inbox: &InputBuffer,
         commit: &CommitState,
-        traits: Flags,
+        settings: &ClientSettings,
         server: &Connection,
     ) -> Self {
+        let traits = settings.traits();
         Self {
+            unsaved: settings.unsaved,
             node: server.node(),
             pid: server.cancel.pid(),
             hangs: false,

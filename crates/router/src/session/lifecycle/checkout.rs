@@ -7,22 +7,26 @@ use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
 
-use super::{Checkout, Session};
+use super::{Checkout, Phase, Session};
 use crate::config::Endpoint;
 use crate::route::catch_up::{self, Placement};
 use crate::route::connect::{ConnectFailure, Requester, reach};
 use crate::servers::account::{Account, add};
 use crate::servers::connect_error::ConnectError;
-use crate::servers::connection::Connection;
+use crate::servers::connection::{Connection, QueryError};
+use crate::servers::isolation::Claim;
 use crate::servers::pool::{CheckoutError, Pool};
 use crate::servers::session_entry::{
-    Activity, EndRequest, Route, SessionEntry, Termination, draining, killed,
+    Activity, EndRequest, Route, SessionEntry, Termination, canceled, draining, killed,
 };
 use crate::servers::session_state;
 use crate::servers::traffic::Flow;
 use crate::session::commit::scope::ScopeState;
 use crate::session::routing::{prepared_transaction, router_settings};
 use crate::wire::messages::Failure;
+
+/// The pool for a transaction, and an idle connection that still has to be configured.
+type Source = (Rc<Pool>, Option<Box<Connection>>);
 
 impl Session {
     /// Routes the current request, and checks out a connection for it.
@@ -32,7 +36,11 @@ impl Session {
         client.pacing.resume();
         routing.leave_home(context, shards);
         if split.is_active() {
-            split.find_route(context, client, settings, statements, routing).await?;
+            tokio::select! {
+                biased;
+                found = split.find_route(context, client, settings, statements, routing) => found?,
+                () = context.entry.canceled() => return Err(canceled()),
+            }
         } else {
             // An advisory lock may have moved the previous transaction.
             context.entry.route.set(Route::at(context.entry.client.endpoint));
@@ -45,26 +53,16 @@ impl Session {
 
     /// Checks out a connection on the current route.
     pub(super) async fn check_out_routed(&mut self) -> Result<Checkout, Failure> {
-        match self.try_check_out() {
-            Ok(checkout) => Ok(checkout),
-            Err(pool) => self.check_out(pool).await,
+        let Some(pool) = self.pool_now() else { return self.check_out(None).await };
+        self.sequences.prefer_own(&pool);
+        match pool.take(&self.claim()) {
+            Some(server) if self.is_configured(&server) => Ok(self.begin_checkout(server, pool)),
+            idle => self.check_out(Some((pool, idle))).await,
         }
     }
 
-    /// A connection for a transaction that begins now, if one is idle that is as the client wants it. If all are in
-    /// use, the pool to wait at.
-    fn try_check_out(&mut self) -> Result<Checkout, Option<Rc<Pool>>> {
-        let pool = self.pool_now().ok_or(None)?;
-        self.sequences.prefer_own(&pool);
-        match pool.take(self.settings.wanted(), self.context.route().guarded) {
-            Some(server) if self.is_configured(&server) => Ok(self.begin_checkout(server, pool)),
-            // A connection with other settings is rare, and is left to the slow path.
-            Some(server) => {
-                pool.give_back(server);
-                Err(None)
-            }
-            None => Err(Some(pool)),
-        }
+    fn claim(&self) -> Claim {
+        self.settings.claim(&self.context, self.context.route().guarded)
     }
 
     /// The pool from which the current transaction may take a connection immediately.
@@ -79,31 +77,40 @@ impl Session {
     /// Whether the session can use a connection as it is.
     fn is_configured(&self, server: &Connection) -> bool {
         server.is_as(self.settings.wanted(), self.context.route().guarded)
-            && !server.must_check_role
+            && !self.claim().needs_reset(server, self.context.worker.schema.routines())
             && !self.sequences.must_discard(&self.context, &self.settings, server)
     }
 
-    /// Waits in the queue of `pool`, if there is one, and otherwise takes the slow path.
+    /// Obtains a connection from `source`, if there is one, and otherwise takes the slow path.
     ///
     /// # Errors
-    /// No node is available, or the wait has timed out.
-    pub(super) async fn check_out(&mut self, pool: Option<Rc<Pool>>) -> Result<Checkout, Failure> {
-        if let Some(pool) = pool
-            && let Some(checkout) = self.wait_at(pool).await?
-        {
-            return Ok(checkout);
+    /// No node is available, or the wait has timed out or was canceled.
+    pub(super) async fn check_out(&mut self, source: Option<Source>) -> Result<Checkout, Failure> {
+        let entry = Rc::clone(&self.context.entry);
+        let checkout = async {
+            if let Some(source) = source
+                && let Some(checkout) = self.wait_at(source).await?
+            {
+                return Ok(checkout);
+            }
+            Box::pin(self.check_out_slow()).await
+        };
+        // A connection that is being configured is closed if the client cancels.
+        tokio::select! {
+            biased;
+            () = entry.canceled() => {}
+            result = checkout => return result,
         }
-        Box::pin(self.check_out_slow()).await
+        (self.routing.reading.excused, self.routing.reading.finishes_prepared) = (false, false);
+        Err(canceled())
     }
 
     /// Waits for a connection of this pool; `None` if the transaction must take the slow path.
-    async fn wait_at(&mut self, pool: Rc<Pool>) -> Result<Option<Checkout>, Failure> {
-        let (Route { to: endpoint, guarded }, since) = (self.context.route(), Instant::now());
+    async fn wait_at(&mut self, (pool, idle): Source) -> Result<Option<Checkout>, Failure> {
+        let (endpoint, since) = (self.context.route().to, Instant::now());
         self.context.entry.activity.set(Activity::Waiting);
         self.context.entry.asked.set(Some(since));
-        let timeout = Duration::from_millis(self.context.worker.config().query_wait_timeout_ms);
-        let waiting = pool.wait(&self.context.baseline, (self.settings.wanted(), guarded), timeout);
-        match self.context.worker.routes.while_it_serves(endpoint, &pool.address, waiting).await {
+        match self.idle_or_next(&pool, idle).await {
             Ok(server) if self.may_serve(endpoint, server.node()) => {
                 self.waited(since);
                 if self.is_configured(&server) {
@@ -127,7 +134,24 @@ impl Session {
             Err(CheckoutError::Timeout { waited, size }) => {
                 Err(ConnectFailure::Busy { waited, size }.failure(endpoint))
             }
+            Err(CheckoutError::StatementTimeout) => {
+                Err(ConnectFailure::StatementTimeout.failure(endpoint))
+            }
         }
+    }
+
+    async fn idle_or_next(
+        &self,
+        pool: &Rc<Pool>,
+        idle: Option<Box<Connection>>,
+    ) -> Result<Box<Connection>, CheckoutError> {
+        if let Some(server) = idle {
+            return Ok(server);
+        }
+        let (worker, claim) = (&self.context.worker, self.claim());
+        let timeout = Duration::from_millis(worker.config().query_wait_timeout_ms);
+        let waiting = pool.wait(&claim, timeout);
+        worker.routes.while_it_serves(self.context.route().to, &pool.address, waiting).await
     }
 
     fn may_serve(&self, endpoint: Endpoint, node: NodeId) -> bool {
@@ -140,7 +164,8 @@ impl Session {
         self.context.worker.traffic.waited(self.context.entry.client.endpoint, waited);
     }
 
-    fn begin_checkout(&mut self, server: Box<Connection>, pool: Rc<Pool>) -> Checkout {
+    fn begin_checkout(&mut self, mut server: Box<Connection>, pool: Rc<Pool>) -> Checkout {
+        self.claim().assign(&mut server, self.context.worker.schema.routines());
         if !self.settings.reported.matches(&server) {
             self.settings.reported.synchronize(&server, &mut self.client.unsent);
         }
@@ -192,7 +217,7 @@ impl Session {
 
     /// Waits for a connection, and gives it the client's settings.
     async fn check_out_slow(&mut self) -> Result<Checkout, Failure> {
-        let Route { to: endpoint, guarded } = self.context.route();
+        let endpoint = self.context.route().to;
         let since = Instant::now();
         self.context.entry.activity.set(Activity::Waiting);
         self.context.entry.asked.set(Some(since));
@@ -200,22 +225,15 @@ impl Session {
             wait_for_resume(&self.context.account, &self.context.entry).await?;
         }
         let timeout = self.context.worker.config().node_wait(endpoint);
-        let wait_max = Duration::from_millis(self.context.worker.config().query_wait_timeout_ms);
         self.routing.reading.excused =
             router_settings::asks_only_own(&self.statements, &self.client.inbox);
         self.routing.reading.finishes_prepared =
             prepared_transaction::is_finished_by(&self.client.inbox[..]);
         let timeout = (Requester::Session, timeout);
-        let (routes, wanted) = (&self.context.worker.routes, self.settings.wanted());
+        let routes = &self.context.worker.routes;
         let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
             let pool = self.context.account.pool(&self.context.worker.servers, &address);
-            let server = match pool.take(wanted, guarded) {
-                Some(server) => server,
-                None => {
-                    let waiting = pool.wait(&self.context.baseline, (wanted, guarded), wait_max);
-                    routes.while_it_serves(endpoint, &address, waiting).await?
-                }
-            };
+            let server = self.idle_or_next(&pool, pool.take(&self.claim())).await?;
             if !self.may_serve(endpoint, address.node) {
                 pool.give_back(server);
                 let (address, why) =
@@ -230,42 +248,56 @@ impl Session {
             // A pipelined write must not pass a switchover's pause on this connection.
             self.client.pacing.pause_after_request();
         }
+        if matches!(got, Err(ConnectFailure::Connect(_, ConnectError::Settings { .. }))) {
+            self.phase = Phase::Failed;
+        }
         let (server, pool) =
             got.map_err(|unreached: ConnectFailure| unreached.failure(endpoint))?;
         self.waited(since);
         Ok(self.begin_checkout(server, pool))
     }
 
-    /// Gives a connection the client's settings.
+    /// Removes another client's state from a connection, and gives it this client's settings.
     pub(super) async fn restore(
         &self,
         mut server: Box<Connection>,
         pool: &Rc<Pool>,
     ) -> Result<Box<Connection>, CheckoutError> {
-        let guarded = self.context.route().guarded;
+        let (claim, version) = (self.claim(), self.context.worker.schema.routines());
         if self.is_configured(&server) {
             return Ok(server);
         }
         let interner = &self.context.worker.servers.settings;
+        let is_new = server.usage.is_unused();
         let restored = async {
-            if std::mem::take(&mut server.must_check_role) {
-                // This fails if the role was dropped.
-                server.ask("select session_user").await.inspect_err(|_| pool.renew())?;
+            if claim.needs_reset(&server, version) {
+                session_state::reset(&mut server, &claim.wanted, interner).await?;
+            } else if claim.owns(&server) && !claim.has_settings_of(&server) {
+                server.usage.note_changed_settings();
             }
+            claim.assign(&mut server, version);
             if self.sequences.must_discard(&self.context, &self.settings, &server) {
                 server.discard_sequences().await?;
             }
-            session_state::restore(&mut server, self.settings.wanted(), guarded, interner).await
+            session_state::restore(&mut server, &claim.wanted, claim.guarded, interner).await
         };
-        match restored.await {
-            Ok(()) => Ok(server),
-            Err(error) => {
-                pool.end();
-                let address = server.cancel.address.tcp.clone();
-                let why = format!("could not restore session settings: {error}");
-                Err(CheckoutError::Connect(ConnectError::Unreachable { address, why }))
+        let Err(error) = restored.await else { return Ok(server) };
+        pool.close(server);
+        let address = pool.address.tcp.clone();
+        let why = format!("could not restore session settings: {error}");
+        Err(CheckoutError::Connect(match error {
+            // For example, the session's role was revoked or dropped.
+            QueryError::Refused(refusal)
+                if is_new && matches!(&*refusal.sqlstate, "42501" | "42704" | "22023") =>
+            {
+                let may_lag =
+                    self.context.cluster().state.borrow().primary != Some(pool.address.node);
+                ConnectError::Settings { why, may_lag }
             }
-        }
+            QueryError::Refused(_) | QueryError::Broken(_) => {
+                ConnectError::Unreachable { address, why }
+            }
+        }))
     }
 
     /// Waits until the node has applied the changes that the request must see. Refuses requests that time out.

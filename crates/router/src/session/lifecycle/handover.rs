@@ -12,7 +12,7 @@ use synapsedb_pg::sql::statement::OwnSetting;
 
 use super::{Greeting, Phase, Session};
 use crate::route::token;
-use crate::servers::baseline::{Baseline, Parameters};
+use crate::servers::baseline::{Baseline, Packet, Parameters};
 use crate::servers::sequence_state::Values;
 use crate::servers::session_entry::{Client, SessionEntry};
 use crate::servers::settings::Settings;
@@ -51,6 +51,8 @@ pub(crate) struct HandoverState {
     sequence_values: Values,
     #[serde(default)]
     role_oid: Option<u32>,
+    #[serde(default)]
+    statement_timeout_ms: u64,
 }
 
 impl Session {
@@ -58,6 +60,7 @@ impl Session {
     pub(super) fn must_hand_over(&self) -> bool {
         self.context.entry.is_moving.get()
             && self.context.entry.can_move()
+            && !self.settings.effects.is_deferred()
             && self.client.unsent.is_empty()
             && self.client.responder.is_clear()
             && !self.client.inbox.is_discarding()
@@ -78,6 +81,7 @@ impl Session {
             secret: self.context.entry.secret,
             keys: self.context.account.keys().context("the role has not authenticated")?.to_bytes(),
             parameters: self.context.baseline.parameters.clone(),
+            statement_timeout_ms: self.context.baseline.statement_timeout_ms,
             first_settings: Settings::clone(&self.context.baseline.settings),
             first_reported: Settings::clone(&self.context.baseline.reported),
             first_own: self.routing.startup_settings.iter().cloned().map(named).collect(),
@@ -116,6 +120,8 @@ impl Session {
             account.role_oid.set(packed.role_oid);
         }
         let baseline = Rc::new(Baseline {
+            packet: Packet::new(&packed.parameters, &servers.settings),
+            statement_timeout_ms: packed.statement_timeout_ms,
             parameters: packed.parameters,
             settings: servers.settings.intern(packed.first_settings),
             reported: servers.settings.intern(packed.first_reported),

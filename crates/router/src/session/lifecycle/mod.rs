@@ -65,6 +65,8 @@ enum Phase {
     Serving,
     /// The checkout ends as soon as no request or transaction is in progress.
     Ending,
+    /// The servers refuse the session's settings, so no further request can run.
+    Failed,
 }
 
 /// The result of a login that the session completes.
@@ -163,6 +165,9 @@ impl Session {
                     std::future::poll_fn(|cx| self.poll_request(cx)).await?;
                     match self.route_and_check_out().await {
                         Ok(checkout) => checkout,
+                        Err(failure) if matches!(self.phase, Phase::Failed) => {
+                            return Err(Termination::telling(EndedBy::Server, &failure));
+                        }
                         Err(failure) => {
                             self.client.refuse(failure);
                             continue;

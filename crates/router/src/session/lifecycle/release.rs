@@ -12,6 +12,7 @@ use crate::session::client::pacing::Pacing;
 use crate::session::commit::endpoint_marker;
 use crate::session::commit::scope::ScopeState;
 use crate::session::completion::ready::Hold;
+use crate::session::settings::leftover;
 use crate::session::{effects, listen};
 
 impl Session {
@@ -43,13 +44,7 @@ impl Session {
         if self.needs_position() {
             Box::pin(self.complete_write(server)).await;
         }
-        if self.settings.effects.is_pending() {
-            Box::pin(self.verify_effects(server)).await;
-        }
-        self.settings.custom.confirm_reset();
-        if !self.settings.saves_custom_settings(&self.context, server).await {
-            checkout = Box::pin(self.inspect_session(checkout)).await?;
-        }
+        checkout = self.save_state(checkout).await?;
         if self.context.keeps_server() {
             return Some(checkout);
         }
@@ -57,6 +52,24 @@ impl Session {
         // If the connection was lost meanwhile, the pool discards it, and the session continues.
         self.release(checkout);
         None
+    }
+
+    /// Saves the settings, and pins the session if it has other state. Returns `None` if the connection is closed.
+    pub(super) async fn save_state(&mut self, mut checkout: Checkout) -> Option<Checkout> {
+        let server = &mut *checkout.server;
+        if self.settings.effects.is_pending() {
+            Box::pin(self.verify_effects(server)).await;
+        }
+        // EXECUTE does not show the names that a prepared statement computes.
+        if self.context.entry.pin.get() != Some(session_state::PREPARED)
+            || self.settings.traits().has(Flags::MAY_RELEASE)
+        {
+            self.settings.custom.confirm_reset();
+        }
+        if self.settings.saves_custom_settings(&self.context, server).await {
+            return Some(checkout);
+        }
+        Box::pin(self.inspect_session(checkout)).await
     }
 
     /// Records the effects of the statements for which the catalog may have been outdated.
@@ -68,6 +81,7 @@ impl Session {
         };
         self.settings.add_traits(effects::traits_of(&found));
         self.settings.custom.note_effects(&found);
+        leftover::note_effects(server, &found, &self.settings.effects);
         self.sequences.note_effects(&found);
     }
 
@@ -92,9 +106,9 @@ impl Session {
                     && checkout.pool.is_some()
                     && self.settings.custom.take_has_unknown()
                 {
-                    // Settings with unknown names cannot be saved, and must not leak to other clients.
+                    // Settings with unknown names cannot be saved, and would be outdated when the client returns.
                     let interner = &self.context.worker.servers.settings;
-                    let _ = session_state::reset(&mut checkout.server, interner).await;
+                    let _ = session_state::reset_settings(&mut checkout.server, interner).await;
                 }
                 let wanted = found.wanted(&self.context.baseline.settings);
                 self.settings.set_wanted(&self.context.worker, wanted);
@@ -134,7 +148,7 @@ impl Session {
             self.resume_pinned(&mut checkout.server).await;
             self.commit.scope = scope_of(&checkout.server);
             if let Some(pool) = &checkout.pool {
-                pool.exempt(&mut checkout.server);
+                pool.exempt(&checkout.server);
             }
         }
         Some(checkout)
@@ -207,6 +221,7 @@ impl Session {
     pub(super) fn leaves_nothing(&self) -> bool {
         !self.context.keeps_server()
             && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
+            && self.settings.custom.pin(false).is_none()
             && !self.sequences.is_pending()
             && !self.settings.effects.is_pending()
             && !self.is_ending()

@@ -119,8 +119,7 @@ impl Session {
                 if !self.context.keeps_server() =>
             {
                 self.context.entry.settled();
-                self.close_checkout(checkout);
-                Ok(None)
+                self.leave_node(end, checkout).await
             }
             (Some(StopReason::Quiet), _) => {
                 self.close_checkout(checkout);
@@ -148,6 +147,20 @@ impl Session {
                 Err(if cut { Termination::quietly(ended.by) } else { ended })
             }
         }
+    }
+
+    /// Closes the connection after its last transaction. The session ends if it has state that cannot follow it.
+    async fn leave_node(&mut self, end: EndRequest, mut checkout: Checkout) -> Continuation {
+        if self.settings.may_have_changed() {
+            Box::pin(self.finish_own_requests(&mut checkout.server)).await;
+            let Some(saved) = Box::pin(self.save_state(checkout)).await else { return Ok(None) };
+            checkout = saved;
+        }
+        let listener = self.context.entry.subscriber.get().and_then(|it| it.listener());
+        let has_state = self.context.keeps_server()
+            || listener.is_some_and(|it| it.node() == checkout.server.node());
+        self.close_checkout(checkout);
+        if has_state { Err(self.termination_for(end)) } else { Ok(None) }
     }
 
     /// Cancels the running statement. The client does not wait for a failed node.
@@ -185,7 +198,7 @@ impl Session {
 
     /// Closes the connection.
     pub(super) fn close_checkout(&mut self, mut checkout: Checkout) {
-        checkout.server.exemption = None;
+        checkout.server.slot = None;
         self.routing.connection_closed(&self.context, checkout.server.node());
         self.checkout_closed(checkout.pool.as_ref(), &checkout.flow, checkout.since);
     }
@@ -206,7 +219,7 @@ impl Session {
             self.context.entry.pin.set(None);
         }
         if let Some(pool) = pool {
-            pool.end();
+            pool.serve_waiting();
         }
     }
 
@@ -219,7 +232,7 @@ impl Session {
         cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
         // What the session held is free when the client sees its end, as on a connection to the server itself.
         let Checkout { mut server, pool, flow, since, .. } = checkout;
-        server.exemption = None;
+        server.slot = None;
         server.io.part(&[b'X', 0, 0, 0, 4], self.context.worker.farewell()).await;
         self.checkout_closed(pool.as_ref(), &flow, since);
     }
@@ -230,9 +243,9 @@ impl Session {
         checkout: Checkout,
         hangs: bool,
     ) -> (LostConnection, CommitStatus) {
-        let (inbox, traits) = (&self.client.inbox, self.settings.traits());
+        let Self { context, client, commit, settings, .. } = self;
         let mut lost =
-            LostConnection::new(&self.context, inbox, &self.commit, traits, &checkout.server);
+            LostConnection::new(context, &client.inbox, commit, settings, &checkout.server);
         lost.hangs = hangs;
         self.close_checkout(checkout);
         let reading = &mut self.routing.reading;

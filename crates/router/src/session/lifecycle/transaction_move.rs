@@ -10,14 +10,13 @@ use synapsedb_pg::sql::traits::{Flags, Traits};
 use super::{Checkout, Continuation, Session};
 use crate::config::Endpoint;
 use crate::route;
-use crate::servers::session_entry::Route;
+use crate::servers::session_entry::{Route, canceled};
 use crate::session::commit::scope::ScopeState;
 use crate::session::listen;
 use crate::session::moves::MoveAction;
 use crate::session::moves::history::{Obstacle, READ_ONLY};
 use crate::session::shards::ShardWait;
 use crate::session::shards::remote::Wait;
-use crate::wire::messages::Failure;
 
 impl Session {
     /// Moves the transaction to the owner of a shard or else the primary, unless it cannot be started again there.
@@ -174,12 +173,7 @@ impl Session {
             true => Some(checkout),
             false => self.save_and_release(checkout).await,
         };
-        let message = "canceling statement due to user request".to_owned();
-        self.client.refuse(Failure {
-            sqlstate: "57014",
-            message,
-            hint: "Nothing was sent to a server.".to_owned(),
-        });
+        self.client.refuse(canceled());
         let Some(checkout) = kept else { return Ok(None) };
         if let Err(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {
             self.close_checkout(checkout);

@@ -8,7 +8,7 @@ use super::router_settings::{SettingError, SettingValue, parse_value};
 use crate::config::Endpoint;
 use crate::servers::baseline::Parameters;
 use crate::servers::session_entry::Route;
-use crate::servers::settings::{COMMIT_SCOPE, INITIAL_COMMIT_SCOPE};
+use crate::servers::settings::COMMIT_SCOPE;
 use crate::session::split::classify::Hint;
 use crate::wire::messages::Failure;
 
@@ -44,8 +44,7 @@ pub(crate) fn take(parameters: &mut Parameters) -> StartupSettings {
 pub(crate) fn default_commit_scope(parameters: &mut Vec<(String, String)>, scope: &str) {
     if parameters.iter().all(|(name, _)| name != COMMIT_SCOPE) {
         let scope = if scope.is_empty() { "local".to_owned() } else { scope.to_ascii_lowercase() };
-        let names = [COMMIT_SCOPE, INITIAL_COMMIT_SCOPE];
-        parameters.extend(names.map(|name| (name.to_owned(), scope.clone())));
+        parameters.push((COMMIT_SCOPE.to_owned(), scope));
     }
 }
 

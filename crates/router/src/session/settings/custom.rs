@@ -4,13 +4,17 @@
 use std::collections::BTreeSet;
 
 use synapsedb_pg::sql::effects::{Effect, Effects, Item};
+use synapsedb_pg::sql::set_targets::{self, Target};
 use synapsedb_pg::sql::traits::{Flags, contains};
-use synapsedb_pg::sql::{commits, effects, session_scope, statement};
+use synapsedb_pg::sql::{commits, effects, session_scope};
 
 use crate::session::effects::Examination;
+use crate::session::shards::bind::Parameters;
 
 /// The maximum number of names that are taken from the statements of one client.
 const NAMES_MAX: usize = 1_000;
+/// In a statement that is not examined, a parameter's name must end within this distance from its SET.
+const FRAGMENT_BYTES: usize = 256;
 
 /// The custom settings that a session may have changed.
 #[derive(Default)]
@@ -21,9 +25,13 @@ pub(crate) struct CustomSettings {
     /// The connection may have settings whose names are not tracked.
     pub(super) has_unknown: bool,
     /// A statement has computed the name of such a setting, which pins the session.
-    pub(super) has_computed: bool,
+    has_computed: bool,
     /// The connection has other state that the server cannot list or reset, which pins the session permanently.
-    pub(super) has_unlisted: bool,
+    has_unlisted: bool,
+    /// Unknown code is likely to have created such state.
+    has_hidden: bool,
+    /// The last bytes so far of a statement that is too long to be examined.
+    unexamined: Option<Vec<u8>>,
     /// The latest statement has reset all settings.
     is_reset: bool,
     /// The transaction may have changed settings other than those in `names`.
@@ -36,6 +44,21 @@ impl CustomSettings {
     /// The session has been assigned a connection.
     pub(crate) fn assign(&mut self) {
         *self = Self { names: std::mem::take(&mut self.names), ..Self::default() };
+    }
+
+    /// Why the session must keep its connection, apart from the state that the server can list.
+    pub(crate) fn pin(&self, is_guarded: bool) -> Option<&'static str> {
+        if self.has_computed {
+            Some("a parameter with a computed name")
+        } else {
+            // On a reader of the split endpoint, a pinned session could never write again.
+            (self.has_unlisted || self.has_hidden && !is_guarded)
+                .then_some("state that the server cannot list")
+        }
+    }
+
+    pub(crate) fn note_unlisted(&mut self) {
+        self.has_unlisted = true;
     }
 
     pub(crate) fn has_setter(&self) -> bool {
@@ -63,11 +86,59 @@ impl CustomSettings {
         self.has_computed &= !std::mem::take(&mut self.is_reset);
     }
 
-    /// Records the custom settings that a statement names.
-    pub(crate) fn note_names(&mut self, text: &[u8]) {
-        if self.names.len() < NAMES_MAX {
-            self.names.extend(statement::custom_names(text));
+    /// Records the parameters whose names are in a Bind. `parse` is the body of its Parse after the statement's name.
+    pub(crate) fn note_bound_names(
+        &mut self,
+        text: &[u8],
+        traits: Flags,
+        parse: &[u8],
+        bind: &[u8],
+    ) {
+        let values = Parameters::of(parse, bind).0;
+        for target in set_targets::of(text) {
+            if let Target::Bound(position) = target {
+                let name = values.get(position).and_then(|it| str::from_utf8(it.value?).ok());
+                self.note_target(
+                    name.map_or(Target::Unreadable, |it| Target::Name(it.to_ascii_lowercase())),
+                    traits,
+                );
+            }
         }
+    }
+
+    fn note_target(&mut self, target: Target, traits: Flags) {
+        match target {
+            // Neither a rollback nor a reset restores the seed.
+            Target::Name(name) if name == "seed" => self.has_unlisted = true,
+            _ if !traits.has(Flags::MAY_SET) => {}
+            Target::Name(name) if !name.contains('.') || self.names.contains(&name) => {}
+            Target::Name(name) if self.names.len() < NAMES_MAX => _ = self.names.insert(name),
+            Target::Name(_) | Target::Unreadable => self.has_computed = true,
+            Target::Bound(_) | Target::Expression => {}
+        }
+    }
+
+    pub(crate) fn is_in_unexamined(&self) -> bool {
+        self.unexamined.is_some()
+    }
+
+    /// Searches the next part of a statement that is too long to be examined. Its strings and comments count too.
+    pub(crate) fn search_unexamined(&mut self, part: &[u8], is_last: bool) {
+        let mut text = self.unexamined.take().unwrap_or_default();
+        text.extend_from_slice(part);
+        let end = text.len().saturating_sub(if is_last { 0 } else { FRAGMENT_BYTES });
+        let starts =
+            text.windows(3).take(end).enumerate().filter(|(_, it)| it.eq_ignore_ascii_case(b"set"));
+        for (at, _) in starts {
+            match set_targets::at_start(&text[at..text.len().min(at + FRAGMENT_BYTES)]) {
+                Some(Target::Name(name)) if name.contains('.') => {
+                    self.note_target(Target::Name(name), Flags::MAY_SET)
+                }
+                Some(Target::Bound(_) | Target::Expression) => self.has_computed = true,
+                Some(Target::Name(_) | Target::Unreadable) | None => {}
+            }
+        }
+        self.unexamined = (!is_last).then(|| text.split_off(end));
     }
 
     /// Records the two-part names in the text or the parameters of a statement that sets a parameter without naming it.
@@ -89,21 +160,28 @@ impl CustomSettings {
     /// Records the settings that a statement changes directly.
     pub(crate) fn note_statement(&mut self, text: &[u8], traits: Flags) {
         self.has_general |= traits.has(Flags::MAY_SET) && !session_scope::sets_only_custom(text);
-        self.has_unlisted |= traits.has(Flags::MAY_SET) && session_scope::sets_seed(text);
+        if traits.has(Flags::MAY_SET) || traits.has(Flags::SETS_LOCALLY) && contains(text, b"seed")
+        {
+            set_targets::of(text).into_iter().for_each(|target| self.note_target(target, traits));
+        }
         self.has_setter |= traits.has(Flags::MAY_SET);
     }
 
     /// Records the settings that a statement changes indirectly.
     pub(crate) fn note_effects(&mut self, effects: &Effects) {
         self.has_computed |= effects.has(&[Effect::SetsComputed]);
-        self.has_unlisted |=
-            effects.has(&[Effect::HoldsUnlisted]) && !effects.has(&[Effect::ReleasesUnlisted]);
+        self.has_unlisted |= effects.has(&[Effect::HoldsUnlisted]);
+        self.has_hidden |= effects.has(&[Effect::RunsHiddenCommand, Effect::UsesVariables]);
         self.has_unknown |= effects.has(&[Effect::SetsComputed, Effect::Unknown]);
         self.has_general |= self.has_unknown || effects.has(&[Effect::Sets]);
-        self.has_setter |= effects.has(&[Effect::Sets, Effect::SetsComputed])
-            || settings(effects).next().is_some();
+        self.has_setter |= changes_settings(effects);
         self.names.extend(settings(effects));
     }
+}
+
+/// Whether these effects are known to change settings for the session.
+pub(super) fn changes_settings(effects: &Effects) -> bool {
+    effects.has(&[Effect::Sets, Effect::SetsComputed]) || settings(effects).next().is_some()
 }
 
 /// The custom settings that these effects name.

@@ -1,8 +1,10 @@
 //! The settings that follow a client between server connections, and the record of what may have changed them.
 
 mod custom;
+pub(super) mod leftover;
 pub(super) mod parameters;
 mod parse_context;
+pub(super) mod unsaved;
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,11 +15,13 @@ use super::context::SessionContext;
 use super::effects::SessionEffects;
 use super::worker::Worker;
 use crate::servers::connection::{Connection, QueryError};
+use crate::servers::isolation::Claim;
 use crate::servers::session_state::{self, SessionState};
 use crate::servers::settings::{COMMIT_SCOPE, Settings};
 use custom::CustomSettings;
 use parameters::ReportedParameters;
 use parse_context::ParseState;
+use unsaved::UnsavedState;
 
 /// A session's PostgreSQL settings.
 pub(crate) struct ClientSettings {
@@ -26,6 +30,7 @@ pub(crate) struct ClientSettings {
     pub(super) reported: ReportedParameters,
     pub(super) custom: CustomSettings,
     pub(super) effects: SessionEffects,
+    pub(super) unsaved: UnsavedState,
     traits: Flags,
     is_used: bool,
 }
@@ -39,6 +44,7 @@ impl ClientSettings {
             reported: ReportedParameters::new(Rc::clone(&baseline.reported)),
             custom: CustomSettings::default(),
             effects: SessionEffects::new(context),
+            unsaved: UnsavedState::default(),
             traits: Flags::default(),
             is_used: false,
         }
@@ -47,6 +53,11 @@ impl ClientSettings {
     /// The settings that the session's server connections must have.
     pub(super) fn wanted(&self) -> &Rc<Settings> {
         &self.wanted
+    }
+
+    pub(super) fn claim(&self, context: &SessionContext, guarded: bool) -> Claim {
+        let (baseline, wanted) = (Rc::clone(&context.baseline), Rc::clone(&self.wanted));
+        Claim { client: Rc::downgrade(&context.entry), baseline, wanted, guarded }
     }
 
     pub(super) fn set_wanted(&mut self, worker: &Worker, wanted: Settings) {
@@ -78,7 +89,7 @@ impl ClientSettings {
 
     /// The server connection has been inspected, released or closed.
     pub(super) fn clear_use(&mut self) {
-        (self.traits, self.is_used) = Default::default();
+        (self.traits, self.is_used, self.unsaved) = Default::default();
     }
 
     pub(super) async fn read_state(
@@ -89,10 +100,7 @@ impl ClientSettings {
         let (names, interner) = (self.custom_names(server), &context.worker.servers.settings);
         let mut state =
             session_state::look(server, &context.account.user, &names, interner).await?;
-        state.pin =
-            state.pin.or(self.custom.has_computed.then_some("a parameter with a computed name"));
-        state.pin =
-            state.pin.or(self.custom.has_unlisted.then_some("state that the server cannot list"));
+        state.pin = state.pin.or(self.custom.pin(server.guarded));
         Ok(state)
     }
 
@@ -123,7 +131,10 @@ impl ClientSettings {
         context: &SessionContext,
         server: &mut Connection,
     ) -> bool {
-        if context.keeps_server() || self.traits().has(Flags::MAY_HOLD) {
+        if context.keeps_server()
+            || self.traits().has(Flags::MAY_HOLD)
+            || self.custom.pin(false).is_some()
+        {
             return false;
         }
         if !self.traits().has(Flags::MAY_SET) {

@@ -88,9 +88,7 @@ impl ParseState {
                 texts.push(';');
                 Some(LocalChange::Known(statements.meaning(settings)))
             }
-            // PostgreSQL looks again what a name means.
-            (Change::Names, before) => before,
-            (Change::Literals, _) => Some(LocalChange::Unknown),
+            (Change::Names | Change::Literals, _) => Some(LocalChange::Unknown),
         };
     }
 

@@ -3,7 +3,7 @@
 //! Routing is only an optimization. The server's triggers report a write that needs votes, and the commit is then
 //! intercepted as for a global commit scope.
 
-mod bind;
+pub(super) mod bind;
 pub(super) mod cache;
 mod demand;
 mod local;

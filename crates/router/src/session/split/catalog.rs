@@ -17,10 +17,9 @@ use crate::config::Endpoint;
 use crate::route::effect_catalogs::{Snapshot, Staleness};
 use crate::route::token::ReadState;
 use crate::servers::account::Account;
-use crate::servers::baseline::Baseline;
 use crate::servers::connection::QueryError;
+use crate::servers::isolation::Claim;
 use crate::servers::pool::CheckoutError;
-use crate::servers::settings::Settings;
 use crate::session::worker::Worker;
 
 /// Longer texts are judged each time, in bytes.
@@ -178,8 +177,7 @@ impl Catalog {
 /// The credentials and settings with which a catalog is loaded.
 pub(crate) struct CatalogLoader {
     pub(crate) account: Rc<Account>,
-    pub(crate) baseline: Rc<Baseline>,
-    pub(crate) wanted: Rc<Settings>,
+    pub(crate) claim: Claim,
 }
 
 impl CatalogLoader {
@@ -195,15 +193,14 @@ impl CatalogLoader {
         let address = worker.routes.pick(endpoint, &ReadState::default())?;
         let pool = self.account.pool(&worker.servers, &address);
         let timeout = Duration::from_millis(worker.config().connect_timeout_ms);
-        let mut server = match pool.take(&self.wanted, false) {
+        let mut server = match pool.take(&self.claim) {
             Some(server) => server,
-            None => {
-                let wanted = (&self.wanted, false);
-                pool.wait(&self.baseline, wanted, timeout).await.map_err(|error| match error {
-                    CheckoutError::Connect(error) => anyhow!(error),
-                    CheckoutError::Timeout { .. } => anyhow!("all server connections are in use"),
-                })?
-            }
+            None => pool.wait(&self.claim, timeout).await.map_err(|error| match error {
+                CheckoutError::Connect(error) => anyhow!(error),
+                CheckoutError::Timeout { .. } | CheckoutError::StatementTimeout => {
+                    anyhow!("all server connections are in use")
+                }
+            })?,
         };
         let catalog = worker.routes.cluster.effects.of(&self.account.database).on(address.node);
         match tokio::time::timeout(
@@ -221,11 +218,11 @@ impl CatalogLoader {
                 Ok(Snapshot::clone(&catalog.snapshot()))
             }
             Ok(Err(QueryError::Broken(error))) => {
-                pool.end();
+                pool.close(server);
                 Err(error.into())
             }
             Err(_) => {
-                pool.end();
+                pool.close(server);
                 bail!("no response within {timeout:?}");
             }
         }

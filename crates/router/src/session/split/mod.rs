@@ -131,8 +131,7 @@ impl SplitRouting {
         };
         let loader = || CatalogLoader {
             account: Rc::clone(&context.account),
-            baseline: Rc::clone(&context.baseline),
-            wanted: Rc::clone(settings.wanted()),
+            claim: settings.claim(context, false),
         };
         let known = match catalog.fresh(&context.worker) {
             Freshness::Yes(known) => Some(known),

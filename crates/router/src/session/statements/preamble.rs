@@ -1,5 +1,6 @@
 //! Inserts hidden statements before a client's statement: the DDL lock before DDL that reads the database first, a
-//! query for the context of a maintenance command, and the permit and borrowed rows of partially stored tables.
+//! query for the context of a maintenance command, the permit and borrowed rows of partially stored tables, and
+//! DISCARD PLANS once the settings differ from those under which another client has cached plans.
 //!
 //! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
@@ -9,17 +10,19 @@ use synapsedb_cluster::maintenance_service::MaintenanceContext;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::maintenance::{self, Maintenance};
-use synapsedb_pg::sql::schema_lock;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::{schema_lock, session_scope};
 
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::commit::endpoint_marker::Plan;
+use crate::session::settings::leftover;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{put_message, second_text};
 
 const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
+const DISCARD_PLANS: &str = "discard plans";
 
 /// The preamble of the current Query.
 #[derive(Default)]
@@ -28,6 +31,8 @@ pub(crate) struct PreambleState {
     due: Option<Preamble>,
     /// It was sent, and no Sync follows it.
     lacks_sync: bool,
+    /// The router has put DISCARD PLANS inside the Query, and must hide its tag.
+    pub(crate) is_inline: bool,
 }
 
 #[derive(Default)]
@@ -55,7 +60,7 @@ impl PreambleState {
 
     /// The Query has ended.
     pub(crate) fn responded(&mut self) {
-        self.lacks_sync = false;
+        (self.lacks_sync, self.is_inline) = (false, false);
     }
 }
 
@@ -63,6 +68,7 @@ impl Forwarder<'_, '_> {
     /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
     pub(crate) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
         let mut preamble = self.preamble_of(text, seen);
+        self.discard_inherited_plans(&mut preamble, text, seen);
         if self.shards.preamble_shares_transaction().is_some() {
             preamble.get_or_insert_default();
         }
@@ -109,9 +115,11 @@ impl Forwarder<'_, '_> {
             _ => return None,
         };
         let shares_transaction = self.shards.preamble_shares_transaction();
-        let preamble = self
-            .preamble_of(text, traits)
-            .or_else(|| shares_transaction.map(|_| Preamble::default()))?;
+        let mut preamble = self.preamble_of(text, traits);
+        if tag == b'B' {
+            self.discard_inherited_plans(&mut preamble, text, traits);
+        }
+        let preamble = preamble.or_else(|| shares_transaction.map(|_| Preamble::default()))?;
         let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
         if self.is_busy() {
             return Some(self.wait());
@@ -159,10 +167,45 @@ impl Forwarder<'_, '_> {
     fn run_all(&mut self, statements: &[String], is_separate: bool) {
         let has_any = !statements.is_empty() || self.shards.preamble_shares_transaction().is_some();
         statements.iter().for_each(|sql| self.run_once(sql));
+        if statements.iter().any(|sql| sql == DISCARD_PLANS) {
+            self.server.usage.discarding_request = Some(self.server.expected.request());
+        }
         self.send_shard_preamble();
         if is_separate && has_any {
             self.end_hidden_transaction();
         }
+    }
+
+    /// A cached plan contains values that were computed under the settings of its first execution. Returns the
+    /// offset of the first statement that could use such a plan of another client.
+    fn first_use_of_inherited_plans(&self, text: &[u8], traits: Flags) -> Option<usize> {
+        let (usage, statement) = (&self.server.usage, self.settings.effects.current());
+        let is_affected = usage.has_inherited_plans
+            && (usage.has_changed_settings || leftover::changes_settings(traits, statement))
+            && usage.discarding_request != Some(self.server.expected.request())
+            && !self.commit.wrapper.is_ending();
+        is_affected.then(|| session_scope::first_use_of_plans(text))?
+    }
+
+    fn discard_inherited_plans(&self, preamble: &mut Option<Preamble>, text: &[u8], traits: Flags) {
+        if self.first_use_of_inherited_plans(text, traits).is_some() {
+            let statements = &mut preamble.get_or_insert_default().statements;
+            statements
+                .extend((!self.statements.preamble.is_inline).then(|| DISCARD_PLANS.to_owned()));
+        }
+    }
+
+    /// Puts DISCARD PLANS inside a query string whose first statements nothing may precede.
+    pub(crate) fn with_inline_discard(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        let at = self.first_use_of_inherited_plans(text, traits).filter(|at| *at > 0)?;
+        let (setup, rest) = text.split_at(at);
+        let must_be_first = self.server.status == b'E'
+            || schema_lock::sets_characteristics(setup)
+            || session_scope::has_lock_command(setup);
+        (must_be_first && !self.is_busy()).then(|| {
+            self.statements.preamble.is_inline = true;
+            [setup, DISCARD_PLANS.as_bytes(), b";", rest].concat()
+        })
     }
 
     /// What must precede a query string with these traits.

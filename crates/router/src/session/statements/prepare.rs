@@ -86,6 +86,13 @@ impl Forwarder<'_, '_> {
     /// Has the server prepare the client's unnamed statement if it is not there.
     pub(crate) fn ensure_unnamed(&mut self) {
         let own = self.statements.unnamed.number();
+        // A pinned session can have a statement whose text was too long to be kept.
+        if self.statements.unnamed.body().is_empty() && !self.context.keeps_server() {
+            // The client has none, and must not execute that of another client.
+            put_message(self.splice.output_at(self.at), b'C', &[b"S\0"]);
+            self.server.expected.answer();
+            self.server.unnamed = None;
+        }
         if self.statements.unnamed.body().is_empty() || self.server.has_unnamed(own) {
             return;
         }

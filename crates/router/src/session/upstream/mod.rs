@@ -21,7 +21,7 @@ use super::listen;
 use super::moves::MoveState;
 use super::routing::{Routing, router_settings};
 use super::sequence_values::SequenceValues;
-use super::settings::ClientSettings;
+use super::settings::{ClientSettings, leftover};
 use super::shards::ShardState;
 use super::split::{self, SplitRouting};
 use super::statements::shared::{NAME_PREFIX, Statement};
@@ -31,6 +31,7 @@ use crate::config::Endpoint;
 use crate::metrics::EndedBy;
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
+use crate::servers::isolation::Leftover;
 use crate::wire::messages::{Failure, HEADER_BYTES, header, put_message, split_text, violation};
 use crate::wire::splice::Splice;
 
@@ -98,6 +99,10 @@ impl<'a> Forwarder<'a, '_> {
             if passed > 0 {
                 if self.commit.scope.drops_chunk(self.client.inbox.is_passing()) {
                     self.splice.drop(self.at, self.at + passed);
+                }
+                if self.settings.custom.is_in_unexamined() {
+                    let is_last = !self.client.inbox.is_passing();
+                    self.settings.custom.search_unexamined(&data[self.at..][..passed], is_last);
                 }
                 self.at += passed;
                 continue;
@@ -259,6 +264,7 @@ impl<'a> Forwarder<'a, '_> {
         self.fence();
         self.server.expected.query();
         self.note_effects(b"");
+        self.server.usage.note(Leftover::Resettable);
         self.settings.add_traits(ANYTHING);
         self.pass(length)
     }
@@ -291,7 +297,15 @@ impl<'a> Forwarder<'a, '_> {
     fn too_long(&mut self) {
         self.note_effects(b"");
         self.sequences.note_effects(&Effects::unknown());
+        self.settings.custom.note_effects(&Effects::unknown());
+        leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
         self.settings.add_traits(ANYTHING);
+    }
+
+    /// Starts to search such a statement for the names of parameters, while it is forwarded.
+    fn search_unexamined(&mut self, length: usize) {
+        let head = self.received(self.at, length);
+        self.settings.custom.search_unexamined(head, head.len() == length);
     }
 
     fn query(&mut self, length: usize) -> Step {
@@ -321,6 +335,8 @@ impl<'a> Forwarder<'a, '_> {
         self.client.pacing.note_deallocation(statements::may_drop(seen, || text));
         let rewritten =
             self.note_statement(text, seen).or_else(|| self.with_cluster_positions(text));
+        let rewritten =
+            self.with_inline_discard(rewritten.as_deref().unwrap_or(text), seen).or(rewritten);
         let text = rewritten.as_deref().unwrap_or(text);
         let references = self.references(text, seen);
         if references.iter().any(|reference| self.is_premature(reference))
@@ -364,6 +380,7 @@ impl<'a> Forwarder<'a, '_> {
             return self.wait();
         }
         self.precede_query(plan, true);
+        self.search_unexamined(length);
         self.pass_query(length)
     }
 
@@ -383,6 +400,9 @@ impl<'a> Forwarder<'a, '_> {
             self.sequences.note_effects(&effects.current().effects);
         }
         let current = effects.current();
+        if !self.commit.wrapper.is_ending() {
+            leftover::note_statement(self.server, text, effects);
+        }
         custom.note_execution(text);
         custom.guess_names(text, current);
         if !current.effects.is_trivial() {
@@ -420,6 +440,9 @@ impl<'a> Forwarder<'a, '_> {
         let bind = self.received(self.at, length);
         self.settings.custom.guess_names(bind, self.settings.effects.current());
         let text = statements::text(parse);
+        if traits.has(Flags::SETS_UNNAMED) {
+            self.settings.custom.note_bound_names(text, traits, parse, bind);
+        }
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
         let references = self.references(current, traits);
@@ -479,7 +502,13 @@ impl<'a> Forwarder<'a, '_> {
             );
             return Err(violation(text));
         }
+        let Some(first) = self.received(self.at, length).first() else { return Ok(Step::More) };
+        if *first != 0 {
+            // The statement has the client's own name on the server.
+            self.settings.custom.note_unlisted();
+        }
         self.too_long();
+        self.search_unexamined(length);
         self.statements.unnamed.clear();
         self.server.unnamed = None;
         self.context.pin("a prepared statement longer than router.query_bytes_max");
@@ -589,6 +618,16 @@ impl<'a> Forwarder<'a, '_> {
         self.commit.note_statement(text, traits);
         self.settings.custom.note_statement(text, traits);
         let seen = traits.with(self.settings.effects.current().indirect_traits());
+        if seen.has(Flags::MAY_SET.with(Flags::MAY_HOLD)) {
+            self.settings.unsaved.note_statement(text, &self.settings.effects.current().effects);
+        }
+        if seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY)) {
+            self.server.usage.note_changed_settings();
+        }
+        if seen.has(Flags::CREATES) && self.settings.traits().has(Flags::SETS_LOCALLY) {
+            // The search path may start with pg_temp.
+            self.settings.add_traits(Flags::MAY_HOLD);
+        }
         self.commit.note_settings(text, seen);
         self.settings.add_traits(seen);
         self.completion.flow.note_statement(seen);
@@ -763,14 +802,13 @@ impl<'a> Forwarder<'a, '_> {
             self.client.retry.forbid();
         }
         if self.settings.reads_differently(seen) {
+            leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
+            self.settings.custom.search_unexamined(text, true);
             self.settings.add_traits(ANYTHING);
             self.client.retry.forbid();
         }
         if seen.has(Flags::CHANNELS) {
             self.shards.note_channels(self.context, text);
-        }
-        if seen.has(Flags::MAY_SET) {
-            self.settings.custom.note_names(text);
         }
     }
 }

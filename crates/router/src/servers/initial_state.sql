@@ -2,4 +2,5 @@
 select pg_catalog.current_setting('synapsedb.commit_scope', true),
     pg_catalog.current_setting('default_transaction_isolation'),
     pg_catalog.current_setting('client_min_messages'),
+    pg_catalog.current_setting('role'),
     -- sequence_function.sql follows.

@@ -1,0 +1,316 @@
+//! Clients that share a pool of one connection see only their own state, and do not starve each other.
+
+use synapsedb_dev::client::Server;
+use synapsedb_dev::shared::Borrowed;
+use synapsedb_dev::{Cluster, Shared, eventually};
+
+use crate::routed::{Way, database};
+use crate::router_transparency::script::{bind, execute, parse, q, run, sync, x};
+use crate::router_transparency::wire::{Wire, cancel};
+use crate::{NOTICED, binary};
+
+const TENANT: &str = "select coalesce(current_setting('app.tenant', true), '')";
+const PID: &str = "select pg_backend_pid()";
+/// A part of the statement that resets a connection.
+const RESET: &str = "set session authorization default";
+
+static CLUSTER: Shared = Shared::new();
+
+/// A new database, and therefore a new pool.
+struct Pool {
+    cluster: Borrowed,
+    endpoint: Server,
+    /// A superuser's direct access to the database.
+    admin: Server,
+}
+
+impl Pool {
+    async fn new(name: &str, setup: &str) -> Self {
+        let configure = |cluster: &Cluster| {
+            cluster.node(1).configure("router.pool_size", 1);
+            cluster.node(1).configure("router.workers", 1);
+        };
+        let cluster = CLUSTER.sized(binary(), 1, configure).await;
+        let endpoint = database(&cluster, name, Way::Write).await;
+        let admin = Server { database: name.to_owned(), ..cluster.node(1).agent_server() };
+        admin.sql(setup).await;
+        Self { cluster, endpoint, admin }
+    }
+
+    async fn client(&self) -> Wire {
+        Wire::login(&self.endpoint, &[]).await.0
+    }
+}
+
+async fn await_value(server: &Server, sql: &str, expected: &str) {
+    let session = server.session().await;
+    eventually(sql, NOTICED, async || {
+        let rows = session.rows(sql).await.map_err(|error| error.to_string())?;
+        if rows == [expected] { Ok(()) } else { Err(format!("{rows:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_way_to_set_a_parameter_affects_only_its_client() {
+    let setup = "create table command as select 'set app.tenant = x' as text; grant select on command to public;
+        create function run_stored() returns void language plpgsql as 'begin execute (table command); end'";
+    let pool = Pool::new("spellings", setup).await;
+    let long = format!("select '{}' = ''; set app.tenant = x", "a".repeat(2 << 20));
+    for step in [
+        q(r#"set "app.tenant" = x"#),
+        q(r#"set U&"app.t\0065nant" = x"#),
+        q("select set_config('app.'\n'tenant', 'x', false)"),
+        q(r#"select U&"set_c\006fnfig"(U&'\0061pp.tenant', 'x', false)"#),
+        q("select run_stored()"),
+        q(&long),
+        x([
+            parse("", "select set_config($2, $1, false)"),
+            bind("", &["x", "App.Tenant"]),
+            execute("", 0),
+            sync(),
+        ]),
+    ] {
+        let (mut setter, mut other) = (pool.client().await, pool.client().await);
+        let response = step.on(&mut setter).await;
+        assert_eq!(other.value(TENANT).await, "", "{response:?}");
+        assert_eq!(setter.value(TENANT).await, "x", "{response:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reset_restores_the_clients_own_startup_options() {
+    let pool = Pool::new("startup_options", "select").await;
+    let (mut north, _) = Wire::login(&pool.endpoint, &[("options", "-c app.tenant=north")]).await;
+    let (mut south, _) = Wire::login(&pool.endpoint, &[("options", "-c app.tenant=south")]).await;
+    for (client, own) in [(&mut north, "north"), (&mut south, "south")] {
+        assert_eq!(client.value(&format!("reset all; {TENANT}")).await, own);
+        client.value("discard all").await;
+        assert_eq!(client.value(TENANT).await, own);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leaving_the_default_role_affects_only_one_client() {
+    let setup = "create role restricted role synapsedb;
+        alter role synapsedb in database default_role set role = restricted";
+    let pool = Pool::new("default_role", setup).await;
+    let (mut job, mut other) = (pool.client().await, pool.client().await);
+    job.value("set role none").await;
+    for _ in 0..2 {
+        // A rollback must not undo the reset.
+        other.value("begin; rollback").await;
+        assert_eq!(other.value("select current_user").await, "restricted");
+        assert_eq!(job.value("select current_user").await, "synapsedb");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_unrecognized_statements_reaches_no_other_client() {
+    let setup = "create role hidden role synapsedb; create sequence counter; grant usage on counter to public;
+        create function run(reversed text) returns void language plpgsql
+            as $$ begin execute 'select 1;' || reverse(reversed); end $$";
+    let pool = Pool::new("unrecognized", setup).await;
+    let state =
+        "select current_user, nullif(current_setting('app.tenant', true), ''), to_regclass('mine'),
+        (select count(*) from pg_cursors), (select count(*) from pg_listening_channels()),
+        (select count(*) from pg_locks where locktype = 'advisory' and pid = pg_backend_pid())";
+    let mut other = pool.client().await;
+    let clean = other.value(state).await;
+    for sql in [
+        "set role hidden",
+        "set app.tenant = x",
+        "create temp table mine ()",
+        "declare c cursor with hold for select 1",
+        "select pg_advisory_lock(1)",
+        "listen news",
+        "select nextval('counter')",
+    ] {
+        let mut client = pool.client().await;
+        client.value(&format!("select run($${}$$)", String::from_iter(sql.chars().rev()))).await;
+        assert_eq!(other.value(state).await, clean, "{sql}");
+        assert!(other.query("select lastval()").await.concat().contains("55000"), "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routines_use_no_plan_of_another_time_zone() {
+    let setup = "alter database plans set timezone = 'UTC';
+        create function epoch() returns int stable language plpgsql
+            as $$ begin return extract(epoch from timestamptz '1970-01-01'); end $$;
+        create function in_tokyo() returns int set timezone = 'Asia/Tokyo' return epoch()";
+    let pool = Pool::new("plans", setup).await;
+    let extended = |sql| [parse("", sql), bind("", &[]), execute("", 0)];
+    let block = ["begin", "set local timezone = 'Asia/Tokyo'", "select epoch()", "commit"];
+    let mut utc = pool.client().await;
+    for steps in [
+        vec![q("set timezone = 'Asia/Tokyo'"), q("select epoch()")],
+        Vec::from(block.map(q)),
+        vec![q(&block.join(";"))],
+        vec![
+            q("begin"),
+            q(&format!("set transaction isolation level serializable; {}", block[1..].join(";"))),
+        ],
+        vec![q("select in_tokyo()")],
+        vec![x(block.into_iter().flat_map(extended).chain([sync()]))],
+    ] {
+        assert_eq!(utc.value("select epoch()").await, "0");
+        let (mut tokyo, mut lines) = (pool.client().await, Vec::new());
+        for step in steps {
+            lines.extend(step.on(&mut tokyo).await);
+        }
+        assert!(lines.iter().any(|line| line == "D -32400"), "{lines:?}");
+        assert_eq!(utc.value("select epoch()").await, "0");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_that_cannot_be_restored_pins_the_session() {
+    let setup = "create function audit() returns void security definer language plpgsql
+        as 'begin set log_statement = ddl; end'";
+    let pool = Pool::new("unrestorable", setup).await;
+    for (sql, probe) in [
+        ("select audit()", "select current_setting('log_statement') = 'ddl'"),
+        ("set search_path = pg_temp", "select current_schema() <> 'public'"),
+        (
+            "begin; set local seed = 0.5; rollback",
+            "select random() = (select random() from setseed(0.5))",
+        ),
+    ] {
+        let (mut client, mut other) = (pool.client().await, pool.client().await);
+        client.value(sql).await;
+        assert_ne!(other.value(PID).await, client.value(PID).await, "{sql}");
+        assert_eq!([other.value(probe).await, client.value(probe).await], ["f", "t"], "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_cannot_execute_each_others_statements() {
+    let pool = Pool::new("statements", "select").await;
+    let long = format!("select 'secret' /*{}*/", " ".repeat(2 << 20));
+    for (name, sql) in [("", "select 'secret'"), ("long", &long)] {
+        let (mut owner, mut other) = (pool.client().await, pool.client().await);
+        x([parse(name, sql), sync()]).on(&mut owner).await;
+        assert!(run(name, &[]).on(&mut other).await.concat().contains("26000"), "{name}");
+        assert!(run(name, &[]).on(&mut owner).await.concat().contains("D secret"), "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_reset_closes_the_connection() {
+    let setup = "create or replace function pg_catalog.pg_advisory_unlock_all() returns void
+        language sql as 'select pg_sleep(600)'";
+    let pool = Pool::new("canceled_reset", setup).await;
+    let (mut first, mut second) = (pool.client().await, pool.client().await);
+    let pid = first.value(&format!("set app.tenant = x; {PID}")).await;
+    let cancel = format!(
+        "select pg_cancel_backend(pid) from pg_stat_activity where pid = {pid} and wait_event = 'PgSleep'"
+    );
+    let (next, ()) = tokio::join!(second.value(PID), await_value(&pool.admin, &cancel, "t"));
+    assert_ne!(next, pid);
+    assert_eq!(second.value(TENANT).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_change_of_client_and_state_needs_a_reset() {
+    let pool = Pool::new("counted", "alter database counted set log_statement = 'all'").await;
+    let log = pool.cluster.node(1).folder().join("postgres.log");
+    let resets = || {
+        let log = std::fs::read_to_string(&log).unwrap();
+        let statements = log.split("statement: ").skip(1);
+        statements.filter(|it| it.lines().take(3).any(|line| line.contains(RESET))).count()
+    };
+    let (mut first, mut second) = (pool.client().await, pool.client().await);
+    for _ in 0..1000 {
+        first.value("set app.tenant = x").await;
+    }
+    assert_eq!(resets(), 0);
+    second.value("set app.tenant = x").await;
+    first.value("select 1").await;
+    assert_eq!(resets(), 2);
+    for _ in 0..100 {
+        second.value("begin; update items set v = v; commit").await;
+        first.value("table items").await;
+    }
+    // The DDL of each other test on this server can cause a reset.
+    assert!(resets() < 30, "{}", resets());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_for_the_pool_can_time_out_or_be_canceled() {
+    let pool = Pool::new("waits", "select").await;
+    let (mut holder, mut client) = (pool.client().await, pool.client().await);
+    let (mut hurried, _) = Wire::login(&pool.endpoint, &[("statement_timeout", "2s")]).await;
+    holder.value("begin").await;
+    let insert = "insert into items values (2)";
+    assert!(hurried.query(insert).await.concat().contains("statement timeout"));
+    let (pid, key) = (client.pid, client.key.clone());
+    let cancels = async {
+        loop {
+            cancel(pool.endpoint.port, pid, &key).await;
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    let lines =
+        tokio::select! { lines = client.query(insert) => lines, () = cancels => Vec::new() };
+    assert!(lines.concat().contains("57014"), "{lines:?}");
+    assert_eq!(holder.value("commit; select count(*) from items").await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_waiters_leave_the_pool_to_other_clients() {
+    let pool = Pool::new("lock_waits", "select").await;
+    let (mut holder, mut waiters) = (pool.client().await, Vec::new());
+    holder.value("select pg_advisory_lock(1)").await;
+    holder.value("begin; update items set v = v").await;
+    for sql in
+        ["select pg_advisory_xact_lock(1)", "update items set v = v", "begin; lock items; commit"]
+    {
+        let mut waiter = pool.client().await;
+        waiter.send(&q(sql).into_bytes()).await;
+        waiters.push(waiter);
+    }
+    let waiting = "select count(*) from pg_stat_activity where datname = 'lock_waits' and wait_event_type = 'Lock'";
+    await_value(&pool.admin, waiting, "3").await;
+    assert_eq!(pool.client().await.value("select 1").await, "1");
+    holder.value("commit; select pg_advisory_unlock(1)").await;
+    for mut waiter in waiters {
+        let lines = waiter.answer(1).await;
+        assert!(lines.iter().any(|line| line.starts_with("C ")), "{lines:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routines_and_prepared_statements_use_the_types_of_the_clients_schema() {
+    let setup =
+        "set role synapsedb; set check_function_bodies = off; create schema a; create schema b;
+        create table a.sale as select 12 as amount; create table b.sale as select 12.34 as amount;
+        create function total() returns text language plpgsql
+            as 'declare r sale%rowtype; begin select * into r from sale; return r.amount; end'";
+    let pool = Pool::new("types", setup).await;
+    let mut clients = Vec::new();
+    for sql in ["table sale", "select public.total()"] {
+        for (schema, expected) in [("a", "D 12"), ("b", "D 12.34")] {
+            let mut client = pool.client().await;
+            client.value("begin").await;
+            let enter = parse("", "select set_config('search_path', $1, true)");
+            x([enter, bind("", &[schema]), execute("", 0), parse("s", sql), sync()])
+                .on(&mut client)
+                .await;
+            assert_eq!(run("s", &[]).on(&mut client).await[1], expected, "{sql}");
+            client.value("commit").await;
+            clients.push(client);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_whose_role_cannot_be_restored_ends() {
+    let pool = Pool::new("revoked", "create role revoked role synapsedb").await;
+    let (mut client, mut other) = (pool.client().await, pool.client().await);
+    client.value("set role revoked").await;
+    other.value("select").await;
+    pool.admin.sql("revoke revoked from synapsedb").await;
+    let lines = client.query("select current_user").await;
+    assert!(lines.concat().contains("08006") && client.status == 0, "{lines:?}");
+}

@@ -1,0 +1,143 @@
+//! Decides which client may use a pooled connection, and whether the connection must be reset first.
+//!
+//! A connection passes to another client without a reset only if both have the same settings, and everything that has
+//! run since the last reset is known to leave no state.
+
+use std::rc::{Rc, Weak};
+
+use super::baseline::Baseline;
+use super::connection::Connection;
+use super::session_entry::SessionEntry;
+use super::settings::{Settings, without_application};
+
+/// The session state that statements may have left on a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Leftover {
+    #[default]
+    None,
+    /// A reset removes it.
+    Resettable,
+    /// It can include a random seed, which the reset must replace too.
+    Seed,
+    /// It can survive a reset, so the connection never serves another client.
+    Permanent,
+}
+
+/// How a connection has been used since it was opened or reset.
+#[derive(Default)]
+pub(crate) struct Usage {
+    client: Option<Weak<SessionEntry>>,
+    pub(super) leftover: Leftover,
+    /// Routines have resolved types under the current search path. No reset makes them do so again.
+    pub(crate) has_cached_types: bool,
+    /// They did so for another client.
+    has_inherited_types: bool,
+    /// The version of the routines at the first use. The analysis of a routine that has changed since proves nothing.
+    routines_version: u64,
+    /// Another client may have cached plans, which are valid only until the settings change.
+    pub(crate) has_inherited_plans: bool,
+    /// The settings may have changed, at least for one transaction.
+    pub(crate) has_changed_settings: bool,
+    /// The request with which DISCARD PLANS was last sent.
+    pub(crate) discarding_request: Option<u64>,
+}
+
+/// A client's requirements for a pooled connection.
+#[derive(Clone)]
+pub(crate) struct Claim {
+    pub(crate) client: Weak<SessionEntry>,
+    pub(crate) baseline: Rc<Baseline>,
+    pub(crate) wanted: Rc<Settings>,
+    /// See [`Connection::guarded`].
+    pub(crate) guarded: bool,
+}
+
+impl Usage {
+    pub(crate) fn note(&mut self, leftover: Leftover) {
+        self.leftover = self.leftover.max(leftover);
+    }
+
+    /// The settings may no longer be those under which plans were cached.
+    pub(crate) fn note_changed_settings(&mut self) {
+        self.has_changed_settings = true;
+        self.note(Leftover::Resettable);
+    }
+
+    pub(crate) fn is_unused(&self) -> bool {
+        self.client.is_none()
+    }
+
+    pub(super) fn note_reset(&mut self) {
+        *self = Self { has_cached_types: self.has_cached_types, ..Self::default() };
+    }
+
+    /// Whether no client can use the connection again.
+    pub(super) fn is_orphaned(&self) -> bool {
+        self.leftover == Leftover::Permanent && !self.has_live_client()
+    }
+
+    fn has_live_client(&self) -> bool {
+        self.client.as_ref().is_some_and(|client| client.strong_count() > 0)
+    }
+}
+
+impl Claim {
+    /// Whether the client may use a connection, if necessary after a reset.
+    pub(super) fn accepts(&self, server: &Connection) -> bool {
+        let (usage, is_own) = (&server.usage, self.owns(server));
+        let has_foreign_types =
+            if is_own { usage.has_inherited_types } else { usage.has_cached_types };
+        server.packet.serves(&self.baseline.packet)
+            && (is_own || usage.leftover != Leftover::Permanent)
+            && (!has_foreign_types || !usage.has_changed_settings && self.has_settings_of(server))
+    }
+
+    /// Whether this client was the last to use a connection.
+    pub(crate) fn owns(&self, server: &Connection) -> bool {
+        server.usage.client.as_ref().is_some_and(|client| client.ptr_eq(&self.client))
+    }
+
+    /// Orders acceptable connections by the work that they cause for this client and for others.
+    pub(super) fn cost(&self, server: &Connection) -> u8 {
+        let is_clean = server.usage.leftover == Leftover::None;
+        let is_ready = server.is_as(&self.wanted, self.guarded);
+        match self.owns(server) {
+            true if is_ready && !is_clean => 0,
+            _ if is_ready && is_clean => 1,
+            true => 2,
+            false if !server.usage.has_live_client() => 3,
+            false if is_clean => 4,
+            false => 5,
+        }
+    }
+
+    /// Whether a connection has the client's settings, apart from `application_name`.
+    pub(crate) fn has_settings_of(&self, server: &Connection) -> bool {
+        Rc::ptr_eq(&server.applied, &self.wanted)
+            || without_application(&server.applied).eq(without_application(&self.wanted))
+    }
+
+    pub(crate) fn needs_reset(&self, server: &Connection, routines_version: u64) -> bool {
+        let usage = &server.usage;
+        let is_harmless = || {
+            usage.leftover == Leftover::None
+                && usage.routines_version == routines_version
+                && self.has_settings_of(server)
+        };
+        usage.client.is_some() && !self.owns(server) && !is_harmless()
+    }
+
+    /// Records that the client starts to use a connection.
+    pub(crate) fn assign(&self, server: &mut Connection, routines_version: u64) {
+        if self.owns(server) {
+            return;
+        }
+        let usage = &mut server.usage;
+        assert!(usage.leftover == Leftover::None, "the connection has another client's state");
+        usage.has_inherited_types = usage.has_cached_types;
+        match usage.client.replace(self.client.clone()) {
+            Some(_) => usage.has_inherited_plans = true,
+            None => usage.routines_version = routines_version,
+        }
+    }
+}

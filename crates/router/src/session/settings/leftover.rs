@@ -1,0 +1,61 @@
+//! Determines what a statement may leave on its connection. Only what is known to be stateless leaves nothing.
+
+use synapsedb_pg::sql::effects::{Effect, Effects};
+use synapsedb_pg::sql::session_scope;
+use synapsedb_pg::sql::traits::Flags;
+
+use crate::servers::connection::Connection;
+use crate::servers::isolation::Leftover;
+use crate::session::effects::{Examination, SessionEffects};
+
+/// The traits that do not indicate session state. The commands behind [`Flags::UTILITY`] are checked separately.
+const STATELESS: Flags = Flags::WRITES
+    .with(Flags::CALLS)
+    .with(Flags::BEGIN)
+    .with(Flags::END)
+    .with(Flags::COMMITS)
+    .with(Flags::SEVERAL)
+    .with(Flags::UTILITY)
+    .with(Flags::BACKSLASH)
+    .with(Flags::CHANNELS)
+    .with(Flags::OWN);
+/// The effects whose state can survive a reset.
+const PERMANENT: &[Effect] = &[Effect::HoldsUnlisted, Effect::RunsForeignCode];
+
+/// Records the execution of the session's current statement.
+pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &SessionEffects) {
+    let statement = session.current();
+    let mut other_traits = statement.traits;
+    other_traits.remove(STATELESS);
+    let is_stateless = other_traits.is_empty()
+        && (!statement.traits.has(Flags::UTILITY)
+            || session_scope::has_only_stateless_commands(text));
+    if changes_settings(statement.traits, statement) {
+        server.usage.note_changed_settings();
+    } else if !is_stateless {
+        server.usage.note(Leftover::Resettable);
+    }
+    note_effects(server, &statement.effects, session);
+}
+
+pub(crate) fn note_effects(server: &mut Connection, effects: &Effects, session: &SessionEffects) {
+    // Unknown SQL can call any routine of the database.
+    let reaches =
+        |any| effects.has(any) || effects.has(&[Effect::Unknown]) && session.may_exist(any);
+    server.usage.has_cached_types |= reaches(&[Effect::CachesTypes]);
+    server.usage.note(if effects.is_stateless() {
+        Leftover::None
+    } else if reaches(PERMANENT) {
+        Leftover::Permanent
+    } else if effects.has(&[Effect::Unknown, Effect::SetsComputed]) {
+        Leftover::Seed
+    } else {
+        Leftover::Resettable
+    });
+}
+
+/// Whether a statement may change settings, for the session or the transaction.
+pub(crate) fn changes_settings(traits: Flags, statement: &Examination) -> bool {
+    traits.with(statement.indirect_traits()).has(Flags::MAY_SET.with(Flags::SETS_LOCALLY))
+        || statement.effects.has(&[Effect::SetsLocally])
+}
