@@ -20,6 +20,7 @@ const SEQUENCE_COLUMNS: [&str; 3] = ["nextval", "currval", "lastval"];
 pub(super) enum Allowance {
     EmptyParameter,
     UndefinedParameter,
+    ParameterNameCase,
     Reanalysis,
 }
 
@@ -38,6 +39,7 @@ impl Allowance {
         match self {
             Self::EmptyParameter => "an undefined custom parameter was empty",
             Self::UndefinedParameter => "an empty custom parameter was undefined",
+            Self::ParameterNameCase => "the name of a custom parameter had another letter case",
             Self::Reanalysis => "a statement was analyzed again under the client's own settings",
         }
     }
@@ -85,6 +87,10 @@ impl Comparison {
                         self.values_match(client, column, left.as_deref(), right.as_deref())
                     })
                 }
+                (Reply::Columns(left), Reply::Columns(right)) if is_other_case(left, right) => {
+                    self.allowances.push(Allowance::ParameterNameCase);
+                    true
+                }
                 (left, right) => left == right,
             };
             if !is_match {
@@ -111,8 +117,8 @@ impl Comparison {
                 return previous.map_or(is_new, |previous| previous == actual);
             }
             _ if expected == actual => return true,
-            (None, Some("")) if column.starts_with(CUSTOM_PREFIX) => Allowance::EmptyParameter,
-            (Some(""), None) if column.starts_with(CUSTOM_PREFIX) => Allowance::UndefinedParameter,
+            (None, Some("")) if is_custom(column) => Allowance::EmptyParameter,
+            (Some(""), None) if is_custom(column) => Allowance::UndefinedParameter,
             (Some(_), Some(actual))
                 if column == CACHED_COLUMN
                     && self.fresh_values.contains(&(client, actual.to_owned())) =>
@@ -130,13 +136,22 @@ fn sqlstate(response: &Response) -> &str {
     response.error.as_ref().map_or(SUCCESS, |error| error.sqlstate.as_str())
 }
 
+fn is_custom(column: &str) -> bool {
+    column.to_ascii_lowercase().starts_with(CUSTOM_PREFIX)
+}
+
+/// `SHOW` names its column as the statement did that first defined the custom parameter in the backend.
+fn is_other_case(expected: &[String], actual: &[String]) -> bool {
+    let ([expected], [actual]) = (expected, actual) else { return false };
+    is_custom(expected) && expected != actual && expected.eq_ignore_ascii_case(actual)
+}
+
 /// Whether the response consists of one empty custom parameter.
 fn is_empty_parameter(response: &Response) -> bool {
     let replies = response.replies.iter().filter(|reply| !matches!(reply, Reply::Other(_)));
     match replies.collect::<Vec<_>>().as_slice() {
         [Reply::Columns(names), Reply::Row(values), Reply::Tag(_), Reply::Ready(_)] => {
-            names.iter().all(|name| name.starts_with(CUSTOM_PREFIX))
-                && *values == [Some(String::new())]
+            names.iter().all(|name| is_custom(name)) && *values == [Some(String::new())]
         }
         _ => false,
     }
