@@ -70,8 +70,21 @@ impl Shared {
         binary: Binary,
         configure: impl FnOnce(&Cluster),
     ) -> Exclusive {
+        self.exclusive_sized(binary, 3, configure).await
+    }
+
+    /// [`Shared::exclusive`], with another number of nodes.
+    ///
+    /// # Panics
+    /// If the cluster does not become ready.
+    pub async fn exclusive_sized(
+        &'static self,
+        binary: Binary,
+        nodes: u16,
+        configure: impl FnOnce(&Cluster),
+    ) -> Exclusive {
         let user = self.user.lock().await;
-        Exclusive { cluster: self.configured(binary, configure).await, _user: user }
+        Exclusive { cluster: self.sized(binary, nodes, configure).await, _user: user }
     }
 
     /// [`Shared::configured`], with another number of nodes.

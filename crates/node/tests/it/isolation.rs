@@ -1,7 +1,7 @@
 //! Clients that share a pool of one connection see only their own state, and do not starve each other.
 
 use synapsedb_dev::client::Server;
-use synapsedb_dev::shared::Borrowed;
+use synapsedb_dev::shared::Exclusive;
 use synapsedb_dev::{Cluster, Shared, eventually};
 
 use crate::routed::{Way, database};
@@ -18,7 +18,7 @@ static CLUSTER: Shared = Shared::new();
 
 /// A new database, and therefore a new pool.
 struct Pool {
-    cluster: Borrowed,
+    cluster: Exclusive,
     endpoint: Server,
     /// A superuser's direct access to the database.
     admin: Server,
@@ -30,7 +30,7 @@ impl Pool {
             cluster.node(1).configure("router.pool_size", 1);
             cluster.node(1).configure("router.workers", 1);
         };
-        let cluster = CLUSTER.sized(binary(), 1, configure).await;
+        let cluster = CLUSTER.exclusive_sized(binary(), 1, configure).await;
         let endpoint = database(&cluster, name, Way::Write).await;
         let admin = Server { database: name.to_owned(), ..cluster.node(1).agent_server() };
         admin.sql(setup).await;
@@ -138,7 +138,8 @@ async fn routines_use_no_plan_of_another_time_zone() {
     let setup = "alter database plans set timezone = 'UTC';
         create function epoch() returns int stable language plpgsql
             as $$ begin return extract(epoch from timestamptz '1970-01-01'); end $$;
-        create function in_tokyo() returns int set timezone = 'Asia/Tokyo' return epoch()";
+        create function in_tokyo() returns int set timezone = 'Asia/Tokyo' return epoch();
+        create procedure get_epoch(out int) language sql as 'select epoch()'";
     let pool = Pool::new("plans", setup).await;
     let extended = |sql| [parse("", sql), bind("", &[]), execute("", 0)];
     let block = ["begin", "set local timezone = 'Asia/Tokyo'", "select epoch()", "commit"];
@@ -152,6 +153,16 @@ async fn routines_use_no_plan_of_another_time_zone() {
             q(&format!("set transaction isolation level serializable; {}", block[1..].join(";"))),
         ],
         vec![q("select in_tokyo()")],
+        vec![
+            q("begin"),
+            q(block[1]),
+            q(&format!("select epoch() /*{}*/", " ".repeat(2 << 20))),
+            q("commit"),
+        ],
+        vec![x(["set timezone = 'Asia/Tokyo'", "call get_epoch(null)"]
+            .into_iter()
+            .flat_map(extended)
+            .chain([sync()]))],
         vec![x(block.into_iter().flat_map(extended).chain([sync()]))],
     ] {
         assert_eq!(utc.value("select epoch()").await, "0");
@@ -232,8 +243,8 @@ async fn only_a_change_of_client_and_state_needs_a_reset() {
         second.value("begin; update items set v = v; commit").await;
         first.value("table items").await;
     }
-    // The DDL of each other test on this server can cause a reset.
-    assert!(resets() < 30, "{}", resets());
+    // Each late announcement of earlier DDL can cause one reset.
+    assert!(resets() < 10, "{}", resets());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -313,4 +324,28 @@ async fn a_session_whose_role_cannot_be_restored_ends() {
     pool.admin.sql("revoke revoked from synapsedb").await;
     let lines = client.query("select current_user").await;
     assert!(lines.concat().contains("08006") && client.status == 0, "{lines:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routines_use_the_types_of_the_clients_temporary_table() {
+    let setup =
+        "set check_function_bodies = off; create function staged() returns text language plpgsql
+        as 'declare n stage.amount%type := (table stage); begin return n; end'";
+    let pool = Pool::new("temporary_types", setup).await;
+    for amount in ["12", "12.34"] {
+        let sql = format!(
+            "create temp table stage on commit drop as select {amount} as amount; select staged()"
+        );
+        assert_eq!(pool.client().await.value(&sql).await, amount);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_parameter_is_refused_at_the_next_login() {
+    let pool =
+        Pool::new("revoked_parameter", "grant set on parameter log_duration to synapsedb").await;
+    let login = async || Wire::login(&pool.endpoint, &[("log_duration", "off")]).await.0.status;
+    assert_eq!(login().await, b'I');
+    pool.admin.sql("revoke set on parameter log_duration from synapsedb").await;
+    assert_eq!(login().await, 0);
 }

@@ -47,7 +47,7 @@ pub fn has_only_stateless_commands(text: &[u8]) -> bool {
 
 /// The offset of the first statement of a query string that can execute cached plans.
 pub fn first_use_of_plans(text: &[u8]) -> Option<usize> {
-    let others = ["call", "do", "execute", "explain", "declare", "truncate", "refresh"];
+    let others = ["call", "do", "execute", "explain", "declare", "fetch", "truncate", "refresh"];
     let first = full_texts(text).find(|statement| {
         has_verb(statement, QUERY_VERBS)
             || has_verb(statement, &others)

@@ -401,8 +401,7 @@ impl PendingClient {
         }
         let account = worker.servers.account(user, database);
         revocation::check_current(&account, &lookup)?;
-        revocation::record_login(&worker, &account, &lookup);
-        account.proved(keys);
+        revocation::record_login(&worker, &account, &lookup, keys);
         let counts = &self.acceptor.admission.counts;
         let slot = counts.enter(&worker.config(), Some(role), user, database, slot);
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;

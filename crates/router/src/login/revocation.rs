@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use synapsedb_pg::scram::Keys;
+
 use super::role_lookup::RoleLookup;
 use super::roles::Role;
 use super::{Acceptor, Refusal, wrong_password};
@@ -64,8 +66,14 @@ pub(super) fn check_current(account: &Account, lookup: &RoleLookup) -> Result<()
 }
 
 /// Prepares an account for a client that has authenticated against `lookup`.
-pub(super) fn record_login(worker: &Worker, account: &Account, lookup: &RoleLookup) {
+pub(super) fn record_login(worker: &Worker, account: &Account, lookup: &RoleLookup, keys: Keys) {
     check_identity(worker, account, lookup);
+    // A slow login must not bring back the previous password.
+    if account.identity.borrow().login > Some(lookup.started) {
+        return;
+    }
+    account.proved(keys);
+    account.identity.borrow_mut().login = Some(lookup.started);
     account.identity.borrow_mut().verifier = lookup.verifier().map(str::to_owned);
     let is_limited = |role: &Role| role.connections_max >= 0 || role.database_connections_max >= 0;
     account.is_limited.set(lookup.role().is_some_and(is_limited));

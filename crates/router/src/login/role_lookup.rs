@@ -213,7 +213,17 @@ impl Roles {
     ) -> Option<(NodeId, Option<Role>)> {
         let (peers, names) = (self.routes.cluster.peers.as_ref()?, (user, database));
         let sent = Instant::now();
-        let call = peers.call_json(node, ROLE_SERVICE, &names, PEER_TIMEOUT);
+        let call = async {
+            loop {
+                let response = peers.call_json(node, ROLE_SERVICE, &names, PEER_TIMEOUT).await;
+                // A transient error of the primary must not leave the decision to a lagging node.
+                let is_needed = self.primary() == Some(node) && !self.routes.has_failed(node);
+                if response.is_ok() || !is_needed || sent.elapsed() >= SILENT_PRIMARY_TIMEOUT {
+                    return response;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
         let skipped_for = match self.unless_failed(node, call).await {
             Some(Ok(role)) => {
                 self.unresponsive.borrow_mut().remove(&node);

@@ -3,7 +3,9 @@ select case when r.rolvaliduntil < pg_catalog.now() then null else r.rolpassword
        r.rolcanlogin,
        r.rolconnlimit,
        coalesce(d.datallowconn and pg_catalog.has_database_privilege(r.oid, d.oid, 'connect'), false) as may_connect,
-       r.oid || ':' || coalesce(settings.defaults, '') as defaults,
+       -- The initial settings, and the privileges with which the server has checked them.
+       pg_catalog.concat(r.oid, ':', settings.defaults, memberships.grants,
+           array(select p::text from pg_catalog.pg_parameter_acl as p order by p.oid)) as defaults,
        r.rolsuper,
        pg_catalog.pg_has_role(r.oid, 'pg_monitor', 'member') as may_monitor,
        coalesce(d.datconnlimit, -1) as datconnlimit,
@@ -37,7 +39,9 @@ cross join lateral (
         select m.roleid from pg_catalog.pg_auth_members as m join granted on m.member = granted.oid
     )
     select pg_catalog.array_agg(rolname::text order by rolname) as names,
-           pg_catalog.array_agg(pg_catalog.pg_has_role(r.oid, granted.oid, 'usage') order by rolname) as inherited
+           pg_catalog.array_agg(pg_catalog.pg_has_role(r.oid, granted.oid, 'usage') order by rolname) as inherited,
+           array(select m::text from pg_catalog.pg_auth_members as m
+               where m.member = any (r.oid || array(table granted)) order by 1) as grants
     from granted, pg_catalog.pg_get_userbyid(granted.oid) as rolname
 ) as memberships
 where r.rolname = $1

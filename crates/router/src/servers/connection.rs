@@ -51,6 +51,8 @@ pub(crate) struct Connection {
     pub(crate) usage: Usage,
     /// The initial value of the parameter `role`, if it is known.
     pub(super) initial_role: Option<String>,
+    /// An event trigger may have created state at login, which a reset would remove.
+    pub(super) has_login_trigger: bool,
     /// What its startup packet set: the values that RESET goes back to.
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
@@ -207,7 +209,8 @@ impl Connection {
                 self.starts_read_committed = column(1) == Some("read committed");
                 self.starts_without_warnings = column(2) == Some("error");
                 self.initial_role = column(3).map(str::to_owned);
-                self.sequence_function = column(4).and_then(|oid| oid.parse().ok());
+                self.has_login_trigger = column(4) == Some("t");
+                self.sequence_function = column(5).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -494,6 +497,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         packet: Packet::default(),
         usage: Usage::default(),
         initial_role: None,
+        has_login_trigger: false,
         startup: Rc::clone(&none),
         applied: none,
         guarded: false,

@@ -3,4 +3,6 @@ select pg_catalog.current_setting('synapsedb.commit_scope', true),
     pg_catalog.current_setting('default_transaction_isolation'),
     pg_catalog.current_setting('client_min_messages'),
     pg_catalog.current_setting('role'),
+    exists (select from pg_catalog.pg_event_trigger
+        where evtevent operator(pg_catalog.=) 'login' and evtenabled operator(pg_catalog.<>) 'D'),
     -- sequence_function.sql follows.

@@ -28,10 +28,6 @@ pub(crate) enum Leftover {
 pub(crate) struct Usage {
     client: Option<Weak<SessionEntry>>,
     pub(super) leftover: Leftover,
-    /// Routines have resolved types under the current search path. No reset makes them do so again.
-    pub(crate) has_cached_types: bool,
-    /// They did so for another client.
-    has_inherited_types: bool,
     /// The version of the routines at the first use. The analysis of a routine that has changed since proves nothing.
     routines_version: u64,
     /// Another client may have cached plans, which are valid only until the settings change.
@@ -50,6 +46,7 @@ pub(crate) struct Claim {
     pub(crate) wanted: Rc<Settings>,
     /// See [`Connection::guarded`].
     pub(crate) guarded: bool,
+    pub(crate) routines_version: u64,
 }
 
 impl Usage {
@@ -67,10 +64,6 @@ impl Usage {
         self.client.is_none()
     }
 
-    pub(super) fn note_reset(&mut self) {
-        *self = Self { has_cached_types: self.has_cached_types, ..Self::default() };
-    }
-
     /// Whether no client can use the connection again.
     pub(super) fn is_orphaned(&self) -> bool {
         self.leftover == Leftover::Permanent && !self.has_live_client()
@@ -84,12 +77,8 @@ impl Usage {
 impl Claim {
     /// Whether the client may use a connection, if necessary after a reset.
     pub(super) fn accepts(&self, server: &Connection) -> bool {
-        let (usage, is_own) = (&server.usage, self.owns(server));
-        let has_foreign_types =
-            if is_own { usage.has_inherited_types } else { usage.has_cached_types };
-        server.packet.serves(&self.baseline.packet)
-            && (is_own || usage.leftover != Leftover::Permanent)
-            && (!has_foreign_types || !usage.has_changed_settings && self.has_settings_of(server))
+        let can_reset = server.usage.leftover != Leftover::Permanent && !server.has_login_trigger;
+        server.packet.serves(&self.baseline.packet) && (can_reset || !self.needs_reset(server))
     }
 
     /// Whether this client was the last to use a connection.
@@ -117,27 +106,26 @@ impl Claim {
             || without_application(&server.applied).eq(without_application(&self.wanted))
     }
 
-    pub(crate) fn needs_reset(&self, server: &Connection, routines_version: u64) -> bool {
+    pub(crate) fn needs_reset(&self, server: &Connection) -> bool {
         let usage = &server.usage;
         let is_harmless = || {
             usage.leftover == Leftover::None
-                && usage.routines_version == routines_version
+                && usage.routines_version >= self.routines_version
                 && self.has_settings_of(server)
         };
         usage.client.is_some() && !self.owns(server) && !is_harmless()
     }
 
     /// Records that the client starts to use a connection.
-    pub(crate) fn assign(&self, server: &mut Connection, routines_version: u64) {
+    pub(crate) fn assign(&self, server: &mut Connection) {
         if self.owns(server) {
             return;
         }
         let usage = &mut server.usage;
         assert!(usage.leftover == Leftover::None, "the connection has another client's state");
-        usage.has_inherited_types = usage.has_cached_types;
         match usage.client.replace(self.client.clone()) {
             Some(_) => usage.has_inherited_plans = true,
-            None => usage.routines_version = routines_version,
+            None => usage.routines_version = self.routines_version,
         }
     }
 }

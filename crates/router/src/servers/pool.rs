@@ -217,10 +217,16 @@ impl Pool {
         let pool = Rc::clone(self);
         servers.events.spawn(async move {
             let timeouts = async {
-                while !pool.waiting.is_empty() {
+                // Clients with a short timeout leave before the check for lock waits that their retries need.
+                let mut until = Instant::now();
+                while !pool.waiting.is_empty() || Instant::now() < until {
                     tokio::time::sleep(WATCH_INTERVAL).await;
                     pool.serve_waiting();
+                    let waiting = pool.waiting.len();
                     pool.expire_waits();
+                    if pool.waiting.len() < waiting {
+                        until = Instant::now() + LOCK_CHECK_INTERVAL_MAX;
+                    }
                 }
             };
             tokio::select! {
@@ -257,7 +263,8 @@ impl Pool {
             tokio::time::sleep(interval).await;
             let held = || self.slots.held_for(lock_waits::WAIT_MIN).into_iter();
             let pids = Vec::from_iter(held().map(|(pid, _)| pid));
-            if pids.is_empty() || self.slots.shared() < self.size_max() {
+            let is_full = self.slots.shared() >= self.size_max() && self.idle.borrow().is_empty();
+            if pids.is_empty() || !is_full {
                 self.extra_size.update(|extra| extra / 2);
                 continue;
             }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use synapsedb_pg::quote;
 
 use super::connection::{Connection, QueryError, RoutinePlans};
-use super::isolation::Leftover;
+use super::isolation::{Leftover, Usage};
 use super::settings::{Interner, Settings, difference};
 
 pub(crate) const TEMPORARY_SCHEMA: &str = "pg_temp as the current schema";
@@ -232,6 +232,11 @@ pub(crate) async fn reset(
     wanted: &Rc<Settings>,
     interner: &Interner,
 ) -> Result<(), QueryError> {
+    if server.has_login_trigger {
+        return Err(QueryError::Broken(std::io::Error::other(
+            "a reset would undo the login trigger",
+        )));
+    }
     let mut sql = include_str!("reset.sql").to_owned();
     // `SequenceValues` decides whether preallocated values are discarded.
     server.residue.take_if(|residue| !residue.has_cache);
@@ -253,7 +258,7 @@ pub(crate) async fn reset(
     server.ask(&sql).await?;
     server.applied = Rc::clone(if is_readable { wanted } else { &server.startup });
     server.reported = interner.intern(Settings::clone(&server.reported));
-    server.usage.note_reset();
+    server.usage = Usage::default();
     server.routine_plans = RoutinePlans::None;
     server.heard.clear();
     Ok(())

@@ -416,9 +416,11 @@ async fn a_busy_pool_yields_connections_to_another_database() {
         .iter()
         .map(async |client| while client.batch_execute("select pg_sleep(0.02)").await.is_ok() {});
     let request = async {
-        let is_full = "select count(*) filter (where datname = 'postgres') >= 3 and bool_and(datname = 'postgres')
-            from pg_stat_activity where usename = 'app'";
-        while value(&admin, is_full).await != "t" {}
+        // The limit has been reached once the router has closed the idle connection.
+        let idle =
+            "select count(*) from pg_stat_activity where usename = 'app' and datname = 'template1'";
+        let closed = async { while value(&admin, idle).await != "0" {} };
+        within("the idle connection is closed", Duration::from_secs(60), closed).await;
         value(&other, "select 1").await
     };
     tokio::select! {

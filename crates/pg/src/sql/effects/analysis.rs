@@ -9,6 +9,7 @@ use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
 use crate::sql::lexer::is_any;
+use crate::sql::parse_settings::{self, Change};
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
@@ -55,8 +56,8 @@ pub(super) struct Analysis {
     pub(super) effects: Effects,
     /// The name [`COMPUTED`] stands for any relation.
     pub(super) uses: BTreeSet<(Access, String)>,
-    /// The types of the variables.
-    pub(super) types: BTreeSet<String>,
+    /// The types of the variables, as in [`Fragment::Type`].
+    pub(super) types: BTreeSet<(String, bool)>,
     depth: u32,
     /// Unknown code has mentioned a command with a SET clause.
     expects_set_clause: bool,
@@ -170,8 +171,8 @@ impl Analysis {
         for fragment in &fragments {
             let sql = match fragment {
                 Fragment::Static(sql) | Fragment::Dynamic(sql) => sql,
-                Fragment::Type(name) => {
-                    self.types.insert(name.clone());
+                Fragment::Type(name, is_relation) => {
+                    self.types.insert((name.clone(), *is_relation));
                     continue;
                 }
             };
@@ -387,7 +388,12 @@ impl Analysis {
         match (is_local, is_known) {
             // A rollback does not restore the seed.
             _ if name == "seed" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),
-            (true, _) => self.effects.insert(&[E::SetsLocally]),
+            (true, _) => {
+                let affects_parsing =
+                    !is_known || parse_settings::change(name.as_bytes()) != Change::Nothing;
+                self.effects.insert_if(affects_parsing && !prefix.contains('.'), E::SetsParsing);
+                self.effects.insert(&[E::SetsLocally]);
+            }
             (false, true) if name.contains('.') => {
                 self.effects.insert_item(Item::Setting(name.into()))
             }

@@ -88,7 +88,7 @@ impl Analyzer {
         graph.finish()
     }
 
-    /// Marks the routines whose variables have different types for callers with different search paths.
+    /// Marks the routines whose variables have types that depend on the caller's search path or temporary tables.
     fn find_ambiguous_types(&self, definitions: &[Definition], graph: &mut Graph) {
         let of = |kind| definitions.iter().filter(move |it| it.0 == kind).map(|it| (&it.1, &it.2));
         let ambiguous = BTreeSet::from_iter(of("ambiguous").map(|(name, _)| name));
@@ -96,11 +96,16 @@ impl Analyzer {
             BTreeSet::from_iter(of("setting").filter(|it| it.1 == "search_path").map(|it| it.0));
         let mut copies = HashMap::new();
         of("routine").for_each(|routine| *copies.entry(routine).or_insert(0) += 1);
-        // If each schema has its own copy of a routine, the search path selects the routine too.
-        for ((name, code), _) in copies.into_iter().filter(|(_, count)| *count == 1) {
-            if !fixed.contains(name)
-                && self.routines[code].types.iter().any(|it| ambiguous.contains(it))
-            {
+        for ((name, code), count) in copies {
+            // If each schema has its own copy of a routine, the search path selects the routine too.
+            let follows_path = count == 1 && !fixed.contains(name);
+            let depends = |(used, is_relation): &(String, bool)| {
+                follows_path && ambiguous.contains(used)
+                    || *is_relation
+                        && !used.starts_with("pg_")
+                        && !graph.catalog.sources.contains_key(used)
+            };
+            if self.routines[code].types.iter().any(depends) {
                 graph.add(name, Effect::CachesTypes);
             }
         }

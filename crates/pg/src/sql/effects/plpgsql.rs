@@ -11,8 +11,8 @@ pub(super) enum Fragment {
     Static(String),
     /// A SELECT of the command string of an EXECUTE.
     Dynamic(String),
-    /// Not a statement: the first identifier of a variable's type.
-    Type(String),
+    /// Not a statement: the first identifier of a variable's type, and whether that names a relation.
+    Type(String, bool),
 }
 
 /// The SQL of a routine's body.
@@ -105,7 +105,10 @@ impl Body<'_> {
             };
         }
         let end = self.find(start, &["%", "for", "collate", "not", ":", "=", "default"]);
-        self.fragments.extend(self.tokens.name(start).map(Fragment::Type));
+        let length = if self.tokens.is(end + 1, &["rowtype"]) { 1 } else { 3 };
+        let is_relation = self.tokens.is(end, &["%"]) && end == start + length;
+        self.fragments
+            .extend(self.tokens.name(start).map(|name| Fragment::Type(name, is_relation)));
         if !self.tokens.is(end, &["%", "for"]) {
             // The type can be a domain with constraints.
             self.fragments

@@ -39,12 +39,14 @@ pub enum Effect {
     RunsHiddenCommand,
     /// Runs compiled or interpreted code, which can keep state that SQL cannot reset.
     RunsForeignCode,
-    /// Declares a variable of a type that exists in several schemas. A backend resolves the name only once.
+    /// Declares a variable of a type that depends on the session. A backend resolves the name only once.
     CachesTypes,
     /// Uses the session variables of an interpreter or an extension.
     UsesVariables,
     /// Changes a parameter for the transaction, which affects the plans that are cached meanwhile.
     SetsLocally,
+    /// That parameter may affect how the transaction's further statements are parsed.
+    SetsParsing,
     /// Sets `client_min_messages` to `error`.
     SuppressesWarnings,
     /// Makes commits wait until other members have stored them.
@@ -161,7 +163,7 @@ impl Effects {
         self.bits & !(1 << Effect::Volatile as u32) == 0 && self.items.is_empty()
     }
 
-    /// Whether all effects are known to leave no session state other than sequence values and caches.
+    /// Whether all effects are known to leave no session state other than sequence values and plans.
     pub fn is_stateless(&self) -> bool {
         use Effect as E;
         let stateless = bits(&[
@@ -175,7 +177,6 @@ impl Effects {
             E::DrawsAny,
             E::SetsAnySequence,
             E::ReadsSequence,
-            E::CachesTypes,
         ]);
         self.bits & !stateless == 0
             && self.items.iter().all(|item| match item {

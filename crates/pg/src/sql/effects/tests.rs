@@ -69,7 +69,10 @@ fn routines_have_the_effects_of_their_statements() {
             &[E::Unknown, E::Sets, E::SetsComputed, E::LocksAny, E::NodeLocal],
         ),
         ("perform set_config('app.' || a, b, true)", &[E::SetsLocally]),
-        ("perform set_config(a, b, true) from t", &[E::MaySetScope, E::SetsLocally]),
+        (
+            "perform set_config(a, b, true) from t",
+            &[E::MaySetScope, E::SetsLocally, E::SetsParsing],
+        ),
         ("set local seed = 0.5", &[E::Holds, E::HoldsUnlisted]),
         (
             "execute (select command from t)",
@@ -262,6 +265,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         for (flag, effect) in [
             (Flags::MAY_SET, E::Sets),
             (Flags::SETS_LOCALLY, E::SetsLocally),
+            (Flags::SETS_LOCALLY, E::SetsParsing),
             (Flags::SETS_SCOPE, E::SetsScope),
             (Flags::MAY_HOLD, E::Holds),
             (Flags::MAY_RELEASE, E::Releases),

@@ -2,7 +2,7 @@
 //!
 //! A role has a different OID on each node, and a node can apply DROP ROLE and CREATE ROLE together as ALTER ROLE.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use synapsedb_core::ids::NodeId;
@@ -28,6 +28,10 @@ pub(crate) enum IdentityChange {
 #[derive(Debug, Default)]
 pub(crate) struct RoleIdentity {
     nodes: BTreeMap<NodeId, NodeRole>,
+    /// The nodes on which the role was missing at the last lookup.
+    missing: BTreeSet<NodeId>,
+    /// The start of the lookup of the latest login.
+    pub(crate) login: Option<Instant>,
     /// The verifier of the latest login.
     pub(crate) verifier: Option<String>,
     /// The start of the latest lookup.
@@ -70,7 +74,8 @@ impl RoleIdentity {
     fn observe_node(&mut self, node: NodeId, role: Option<NodeRole>) -> IdentityChange {
         let change = match (self.nodes.get(&node), &role) {
             (None, _) => IdentityChange::Unchanged,
-            (Some(_), None) => IdentityChange::Removed,
+            (Some(_), None) if self.missing.insert(node) => IdentityChange::Removed,
+            (Some(_), None) => IdentityChange::Unchanged,
             (Some(old), Some(new)) if old.oid == new.oid => IdentityChange::Unchanged,
             (Some(old), Some(new))
                 if new.verifier.is_some()
@@ -83,7 +88,10 @@ impl RoleIdentity {
                 IdentityChange::Replaced
             }
         };
-        self.nodes.extend(role.map(|role| (node, role)));
+        if let Some(role) = role {
+            self.missing.remove(&node);
+            self.nodes.insert(node, role);
+        }
         change
     }
 }

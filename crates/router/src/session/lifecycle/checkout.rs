@@ -77,7 +77,7 @@ impl Session {
     /// Whether the session can use a connection as it is.
     fn is_configured(&self, server: &Connection) -> bool {
         server.is_as(self.settings.wanted(), self.context.route().guarded)
-            && !self.claim().needs_reset(server, self.context.worker.schema.routines())
+            && !self.claim().needs_reset(server)
             && !self.sequences.must_discard(&self.context, &self.settings, server)
     }
 
@@ -165,7 +165,7 @@ impl Session {
     }
 
     fn begin_checkout(&mut self, mut server: Box<Connection>, pool: Rc<Pool>) -> Checkout {
-        self.claim().assign(&mut server, self.context.worker.schema.routines());
+        self.claim().assign(&mut server);
         if !self.settings.reported.matches(&server) {
             self.settings.reported.synchronize(&server, &mut self.client.unsent);
         }
@@ -263,19 +263,19 @@ impl Session {
         mut server: Box<Connection>,
         pool: &Rc<Pool>,
     ) -> Result<Box<Connection>, CheckoutError> {
-        let (claim, version) = (self.claim(), self.context.worker.schema.routines());
+        let claim = self.claim();
         if self.is_configured(&server) {
             return Ok(server);
         }
         let interner = &self.context.worker.servers.settings;
         let is_new = server.usage.is_unused();
         let restored = async {
-            if claim.needs_reset(&server, version) {
+            if claim.needs_reset(&server) {
                 session_state::reset(&mut server, &claim.wanted, interner).await?;
             } else if claim.owns(&server) && !claim.has_settings_of(&server) {
                 server.usage.note_changed_settings();
             }
-            claim.assign(&mut server, version);
+            claim.assign(&mut server);
             if self.sequences.must_discard(&self.context, &self.settings, &server) {
                 server.discard_sequences().await?;
             }

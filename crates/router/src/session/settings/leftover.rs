@@ -20,7 +20,7 @@ const STATELESS: Flags = Flags::WRITES
     .with(Flags::CHANNELS)
     .with(Flags::OWN);
 /// The effects whose state can survive a reset.
-const PERMANENT: &[Effect] = &[Effect::HoldsUnlisted, Effect::RunsForeignCode];
+const PERMANENT: &[Effect] = &[Effect::HoldsUnlisted, Effect::RunsForeignCode, Effect::CachesTypes];
 
 /// Records the execution of the session's current statement.
 pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &SessionEffects) {
@@ -39,13 +39,12 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &Ses
 }
 
 pub(crate) fn note_effects(server: &mut Connection, effects: &Effects, session: &SessionEffects) {
-    // Unknown SQL can call any routine of the database.
-    let reaches =
-        |any| effects.has(any) || effects.has(&[Effect::Unknown]) && session.may_exist(any);
-    server.usage.has_cached_types |= reaches(&[Effect::CachesTypes]);
     server.usage.note(if effects.is_stateless() {
         Leftover::None
-    } else if reaches(PERMANENT) {
+    } else if effects.has(PERMANENT)
+        || effects.has(&[Effect::Unknown]) && session.may_exist(PERMANENT)
+    {
+        // Unknown SQL can call any routine of the database.
         Leftover::Permanent
     } else if effects.has(&[Effect::Unknown, Effect::SetsComputed]) {
         Leftover::Seed

@@ -57,7 +57,13 @@ impl ClientSettings {
 
     pub(super) fn claim(&self, context: &SessionContext, guarded: bool) -> Claim {
         let (baseline, wanted) = (Rc::clone(&context.baseline), Rc::clone(&self.wanted));
-        Claim { client: Rc::downgrade(&context.entry), baseline, wanted, guarded }
+        Claim {
+            client: Rc::downgrade(&context.entry),
+            baseline,
+            wanted,
+            guarded,
+            routines_version: context.worker.schema.routines(),
+        }
     }
 
     pub(super) fn set_wanted(&mut self, worker: &Worker, wanted: Settings) {

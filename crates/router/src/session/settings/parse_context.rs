@@ -54,6 +54,11 @@ impl ParseState {
         self.local = None;
     }
 
+    /// Stored code may have changed the context.
+    pub(crate) fn note_unknown_change(&mut self) {
+        self.local = Some(LocalChange::Unknown);
+    }
+
     /// A text passes that may change how those behind it are understood.
     pub(crate) fn note_change(&mut self, statements: &Statements, text: &[u8], seen: Flags) {
         let sets = seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));

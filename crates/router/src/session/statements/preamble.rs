@@ -132,6 +132,8 @@ impl Forwarder<'_, '_> {
                 && is_first
                 && shares_transaction.map_or(must_be_first || tag == b'P', |shares| !shares);
             self.run_all(&preamble.statements, is_separate);
+        } else if preamble.statements.iter().any(|sql| sql == DISCARD_PLANS) {
+            self.run_once(DISCARD_PLANS);
         }
         self.send_shard_preamble();
         None
@@ -193,6 +195,23 @@ impl Forwarder<'_, '_> {
             statements
                 .extend((!self.statements.preamble.is_inline).then(|| DISCARD_PLANS.to_owned()));
         }
+    }
+
+    /// Discards inherited plans before a message that is too long to be examined. Returns false if it must wait.
+    pub(crate) fn discard_before_unexamined(&mut self, tag: u8, head: &[u8]) -> bool {
+        if !self.server.usage.has_inherited_plans {
+            return true;
+        }
+        if tag == b'P' || self.client.inbox.is_batch_open() {
+            self.run_once(DISCARD_PLANS);
+        } else if self.is_busy() {
+            return false;
+        } else if self.server.status == b'I'
+            || self.server.status == b'T' && !schema_lock::sets_characteristics(head)
+        {
+            self.prelude(DISCARD_PLANS);
+        }
+        true
     }
 
     /// Puts DISCARD PLANS inside a query string whose first statements nothing may precede.

@@ -8,7 +8,7 @@ mod signals;
 use std::rc::Rc;
 
 use bytes::BufMut as _;
-use synapsedb_pg::sql::effects::Effects;
+use synapsedb_pg::sql::effects::{Effect, Effects};
 use synapsedb_pg::sql::prepared_names::Command;
 use synapsedb_pg::sql::traits::Flags;
 
@@ -376,7 +376,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         let head = &self.data[self.at + HEADER_BYTES..];
         let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
-        if plan == Plan::Wait {
+        if plan == Plan::Wait || !self.discard_before_unexamined(b'Q', head) {
             return self.wait();
         }
         self.precede_query(plan, true);
@@ -394,7 +394,7 @@ impl<'a> Forwarder<'a, '_> {
 
     /// Records the effects of the current statement, which is about to run.
     fn note_effects(&mut self, text: &[u8]) {
-        let ClientSettings { effects, custom, .. } = self.settings;
+        let ClientSettings { effects, custom, parse_state, .. } = self.settings;
         if self.context.baseline.dedicated.is_none() {
             effects.note_execution(text);
             self.sequences.note_effects(&effects.current().effects);
@@ -406,6 +406,9 @@ impl<'a> Forwarder<'a, '_> {
         custom.note_execution(text);
         custom.guess_names(text, current);
         if !current.effects.is_trivial() {
+            if current.effects.has(&[Effect::SetsParsing]) {
+                parse_state.note_unknown_change();
+            }
             custom.note_effects(&current.effects);
             self.commit.note_effects(&current.effects);
         }
@@ -508,6 +511,7 @@ impl<'a> Forwarder<'a, '_> {
             self.settings.custom.note_unlisted();
         }
         self.too_long();
+        self.discard_before_unexamined(b'P', b"");
         self.search_unexamined(length);
         self.statements.unnamed.clear();
         self.server.unnamed = None;
