@@ -81,6 +81,7 @@ QUICK_TESTS=(
     import::a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_changes
     incomplete::incomplete_node_serves_no_reads_and_is_complete_only_once_it_is_equal
     installation::catalog_writes_work_on_this_major_version
+    isolation::routines_use_no_plan_of_another_time_zone
     join::a_node_whose_spool_is_lost_is_reseeded
     migrations::files_are_planned_applied_once_and_resumed_after_errors
     operations::an_attached_server_is_restarted_and_restored_with_the_operators_commands

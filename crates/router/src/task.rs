@@ -550,7 +550,7 @@ async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
         let sessions = worker.sessions.borrow();
         let entry = sessions.get(&pid).filter(|entry| entry.secret == key);
         if let Some(entry) = entry {
-            entry.cancel_commit();
+            entry.cancel_wait();
         }
         entry.and_then(|entry| entry.current.borrow().clone())
     };
@@ -567,7 +567,7 @@ fn cancel_dedicated(worker: &Worker, key_data: &[u8]) {
         let Some(current) = entry.current.borrow().clone() else { continue };
         let has_moved = entry.former_key.get().is_some_and(|former| former == key_data);
         if has_moved || current.data == key_data {
-            entry.cancel_commit();
+            entry.cancel_wait();
         }
         if has_moved {
             let servers = Rc::clone(&worker.servers);

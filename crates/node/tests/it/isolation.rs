@@ -349,3 +349,16 @@ async fn a_revoked_parameter_is_refused_at_the_next_login() {
     pool.admin.sql("revoke set on parameter log_duration from synapsedb").await;
     assert_eq!(login().await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_plans_do_not_bypass_a_new_temporary_table() {
+    let setup = "create function count_items() returns int language plpgsql as 'begin return count(*) from items; end'";
+    let pool = Pool::new("shadowing", setup).await;
+    let (mut client, mut other) = (pool.client().await, pool.client().await);
+    for _ in 0..2 {
+        assert_eq!(other.value("select count_items()").await, "1");
+        client.value("create temp table items ()").await;
+        assert_eq!(client.value("select count_items()").await, "0");
+        client.value("discard temp; select").await;
+    }
+}

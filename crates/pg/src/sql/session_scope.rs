@@ -52,6 +52,9 @@ pub fn first_use_of_plans(text: &[u8]) -> Option<usize> {
         has_verb(statement, QUERY_VERBS)
             || has_verb(statement, &others)
             || has_verb(statement, &["create"]) && runs_code(statement)
+            || has_verb(statement, &["alter"])
+                && Tokens::of(statement).is(1, &["table"])
+                && !contains(statement, b"concurrently")
     });
     first.map(|statement| statement.as_ptr().addr() - text.as_ptr().addr())
 }

@@ -216,7 +216,7 @@ impl SessionEntry {
     }
 
     /// Cancels the session's global commit or its wait for a server connection, if one is in progress.
-    pub(crate) fn cancel_commit(&self) {
+    pub(crate) fn cancel_wait(&self) {
         if let Some(commit) = &*self.commit.borrow() {
             commit.cancel();
         }

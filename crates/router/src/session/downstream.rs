@@ -227,7 +227,10 @@ impl ResponseForwarder<'_> {
         self.client.copy_changed(server);
         let Action::Pass = action else { return action };
         let replacement = unknown_gid::error_for(body, &self.context.cluster().state.borrow());
-        replacement.or(of_shards).map_or(Action::Pass, Action::Replace)
+        replacement
+            .or(of_shards)
+            .or_else(|| self.statements.preamble.with_client_position(body))
+            .map_or(Action::Pass, Action::Replace)
     }
 
     fn notice(&mut self, body: &[u8]) -> Action {
@@ -379,7 +382,7 @@ impl ResponseForwarder<'_> {
     }
 
     fn completed(&mut self, server: &mut Connection, body: &[u8]) -> Action {
-        if body == b"DISCARD PLANS\0" && std::mem::take(&mut self.statements.preamble.is_inline) {
+        if self.statements.preamble.takes_tag(body) {
             server.usage.has_inherited_plans = false;
             return Action::Drop;
         }

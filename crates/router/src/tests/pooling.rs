@@ -399,10 +399,10 @@ async fn a_busy_pool_yields_connections_to_another_database() {
         Config { write_wait_ms: 60_000, startup_timeout_ms: 60_000, workers: 1, ..config() };
     let running = start(config, &[server.address()], Some(1));
     let admin = running.connect(Endpoint::Write).await;
-    admin.batch_execute("create role app login password 'app'").await.unwrap();
+    admin.batch_execute("create role web login password 'web'").await.unwrap();
     let connect = async |database: &str| {
         let port = running.port(Endpoint::Write);
-        let url = format!("postgresql://app:app@127.0.0.1:{port}/{database}");
+        let url = format!("postgresql://web:web@127.0.0.1:{port}/{database}");
         let (client, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
         tokio::spawn(connection);
         client
@@ -411,14 +411,14 @@ async fn a_busy_pool_yields_connections_to_another_database() {
     for _ in 0..12 {
         busy.push(connect("postgres").await);
     }
-    admin.batch_execute("alter role app connection limit 4").await.unwrap();
+    admin.batch_execute("alter role web connection limit 4").await.unwrap();
     let load = busy
         .iter()
         .map(async |client| while client.batch_execute("select pg_sleep(0.02)").await.is_ok() {});
     let request = async {
         // The limit has been reached once the router has closed the idle connection.
         let idle =
-            "select count(*) from pg_stat_activity where usename = 'app' and datname = 'template1'";
+            "select count(*) from pg_stat_activity where usename = 'web' and datname = 'template1'";
         let closed = async { while value(&admin, idle).await != "0" {} };
         within("the idle connection is closed", Duration::from_secs(60), closed).await;
         value(&other, "select 1").await

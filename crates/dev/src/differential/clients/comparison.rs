@@ -22,12 +22,15 @@ pub(super) enum Allowance {
     UndefinedParameter,
     ParameterNameCase,
     Reanalysis,
+    ApplicationName,
 }
 
 /// The state of the comparison during one schedule.
 #[derive(Default)]
 pub(super) struct Comparison {
     pub(super) allowances: Vec<Allowance>,
+    /// The client's initial `application_name`, if its current transaction has reset parameters.
+    pub(super) reset_application: Option<String>,
     /// The cluster's value for each sequence value of the plain server. Nodes draw from different ranges.
     sequence_values: BTreeMap<String, String>,
     /// The values of [`FRESH_COLUMN`] that each client has received from the plain server.
@@ -40,6 +43,7 @@ impl Allowance {
             Self::EmptyParameter => "an undefined custom parameter was empty",
             Self::UndefinedParameter => "an empty custom parameter was undefined",
             Self::ParameterNameCase => "the name of a custom parameter had another letter case",
+            Self::ApplicationName => "application_name was empty in the transaction that reset it",
             Self::Reanalysis => "a statement was analyzed again under the client's own settings",
         }
     }
@@ -119,6 +123,9 @@ impl Comparison {
             _ if expected == actual => return true,
             (None, Some("")) if is_custom(column) => Allowance::EmptyParameter,
             (Some(""), None) if is_custom(column) => Allowance::UndefinedParameter,
+            (Some(_), Some("")) if expected == self.reset_application.as_deref() => {
+                Allowance::ApplicationName
+            }
             (Some(_), Some(actual))
                 if column == CACHED_COLUMN
                     && self.fresh_values.contains(&(client, actual.to_owned())) =>

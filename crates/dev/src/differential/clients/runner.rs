@@ -40,6 +40,9 @@ pub(super) struct Runner<'a> {
 struct Client {
     direct: Connection,
     pooled: Connection,
+    application: String,
+    /// The current transaction has reset a parameter.
+    has_reset: bool,
 }
 
 /// Runs a schedule, and returns its first difference. Steps of clients that are not connected, or that would wait for
@@ -117,7 +120,12 @@ impl<'a> Runner<'a> {
             self.router.connect(login.endpoint, &config)
         );
         let direct = Connection::new(direct.context("the plain server")?);
-        let mut client = Client { direct, pooled: Connection::new(pooled?) };
+        let mut client = Client {
+            direct,
+            pooled: Connection::new(pooled?),
+            application: config.application_name.clone(),
+            has_reset: false,
+        };
         client.compare_asynchronous_messages().await?;
         self.clients.insert(number, client);
         Ok(())
@@ -132,6 +140,11 @@ impl<'a> Runner<'a> {
         );
         let expected = expected.context("the plain server")?;
         self.errors += usize::from(expected.error.is_some());
+        let text = step.to_string().to_lowercase();
+        client.has_reset |=
+            ["reset", "discard all", "default"].iter().any(|word| text.contains(word));
+        self.comparison.reset_application = client.has_reset.then(|| client.application.clone());
+        client.has_reset &= client.direct.status != Status::Idle;
         self.comparison.check(step.client, &expected, &actual?)?;
         client.compare_asynchronous_messages().await
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
-use crate::sql::lexer::is_any;
+use crate::sql::lexer::{Kind, Lexer, is_any};
 use crate::sql::parse_settings::{self, Change};
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
@@ -252,6 +252,7 @@ impl Analysis {
                     let is_dropped = |key| fields[key] == OnCommitAction::OncommitDrop as i32;
                     let stays = is_temporary && !is_dropped("oncommit") && !is_dropped("on_commit");
                     self.effects.insert_if(stays, E::Holds);
+                    self.effects.insert_if(is_temporary, E::CreatesTemporary);
                     self.effects.insert_if(name == "rel", E::Writes);
                 }
                 "type_name" => self.refer(Access::Read, last_name(&value["names"])),
@@ -420,9 +421,10 @@ impl Analysis {
 
 /// Whether a string starts like an SQL command. A single word is more likely a value, such as that of TG_OP.
 fn is_command(string: &[u8]) -> bool {
-    let mut words = string.trim_ascii_start().split(u8::is_ascii_whitespace);
-    let first = words.next().unwrap_or_default();
-    is_any(first.strip_prefix(b"(").unwrap_or(first), COMMANDS) && words.next().is_some()
+    let first = Lexer::new(string).find(|token| token.kind != Kind::Symbol(b'('));
+    first.is_some_and(|verb| {
+        is_any(&string[verb.start..verb.end], COMMANDS) && verb.end < string.len()
+    })
 }
 
 /// Whether a routine fills the first variable of a [`Fragment::Dynamic`] from a query that shows no command.

@@ -47,6 +47,8 @@ pub enum Effect {
     SetsLocally,
     /// That parameter may affect how the transaction's further statements are parsed.
     SetsParsing,
+    /// Creates a temporary relation, which can hide a permanent one.
+    CreatesTemporary,
     /// Sets `client_min_messages` to `error`.
     SuppressesWarnings,
     /// Makes commits wait until other members have stored them.

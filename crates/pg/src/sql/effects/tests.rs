@@ -87,8 +87,8 @@ fn routines_have_the_effects_of_their_statements() {
             "set local synapsedb.commit_scope = 'all'; commit",
             &[E::SetsScope, E::Commits, E::SetsLocally],
         ),
-        ("create temp table a () on commit drop", &[E::Writes]),
-        ("select 1 into temp a", &[E::Writes, E::Holds]),
+        ("create temp table a () on commit drop", &[E::Writes, E::CreatesTemporary]),
+        ("select 1 into temp a", &[E::Writes, E::Holds, E::CreatesTemporary]),
         ("declare c cursor with hold for select 1", &[E::Holds]),
         (
             "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
@@ -173,7 +173,7 @@ fn statements_have_only_the_effects_of_code_that_they_can_reach() {
         ("select moddatetime()", E::Unknown, false),
         ("select run(command) from t", E::RunsHiddenCommand, true),
         ("select run('set app.' || a)", E::RunsHiddenCommand, true),
-        ("select run('delete from t')", E::RunsHiddenCommand, false),
+        ("select run('/* purge */ delete from t')", E::RunsHiddenCommand, false),
         ("truncate other", E::Holds, false),
         ("TRUNCATE other CASCADE", E::Holds, true),
         ("do 'begin truncate other cascade; end'", E::Holds, true),
@@ -268,6 +268,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
             (Flags::SETS_LOCALLY, E::SetsParsing),
             (Flags::SETS_SCOPE, E::SetsScope),
             (Flags::MAY_HOLD, E::Holds),
+            (Flags::MAY_HOLD, E::CreatesTemporary),
             (Flags::MAY_RELEASE, E::Releases),
             (Flags::WRITES, E::Writes),
         ] {

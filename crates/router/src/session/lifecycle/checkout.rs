@@ -23,7 +23,7 @@ use crate::servers::session_state;
 use crate::servers::traffic::Flow;
 use crate::session::commit::scope::ScopeState;
 use crate::session::routing::{prepared_transaction, router_settings};
-use crate::wire::messages::Failure;
+use crate::wire::messages::{Failure, second_text};
 
 /// The pool for a transaction, and an idle connection that still has to be configured.
 type Source = (Rc<Pool>, Option<Box<Connection>>);
@@ -55,10 +55,18 @@ impl Session {
     pub(super) async fn check_out_routed(&mut self) -> Result<Checkout, Failure> {
         let Some(pool) = self.pool_now() else { return self.check_out(None).await };
         self.sequences.prefer_own(&pool);
-        match pool.take(&self.claim()) {
+        match self.take_idle(&pool) {
             Some(server) if self.is_configured(&server) => Ok(self.begin_checkout(server, pool)),
             idle => self.check_out(Some((pool, idle))).await,
         }
+    }
+
+    fn take_idle(&self, pool: &Pool) -> Option<Box<Connection>> {
+        let bind = self.client.inbox.strip_prefix(b"B").and_then(|rest| rest.get(4..));
+        let statement = bind.and_then(|body| self.statements.named.get(second_text(body)?));
+        let outdated =
+            statement.filter(|it| it.schema_version != self.context.worker.schema.relations());
+        pool.take(&Claim { statement: outdated.map(|it| it.id), ..self.claim() })
     }
 
     fn claim(&self) -> Claim {
@@ -233,7 +241,7 @@ impl Session {
         let routes = &self.context.worker.routes;
         let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
             let pool = self.context.account.pool(&self.context.worker.servers, &address);
-            let server = self.idle_or_next(&pool, pool.take(&self.claim())).await?;
+            let server = self.idle_or_next(&pool, self.take_idle(&pool)).await?;
             if !self.may_serve(endpoint, address.node) {
                 pool.give_back(server);
                 let (address, why) =

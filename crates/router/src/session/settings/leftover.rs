@@ -30,7 +30,10 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &Ses
     let is_stateless = other_traits.is_empty()
         && (!statement.traits.has(Flags::UTILITY)
             || session_scope::has_only_stateless_commands(text));
-    if changes_settings(statement.traits, statement) {
+    if creates_temporary(statement) {
+        server.usage.note_temporary_object();
+    }
+    if affects_plans(statement.traits, statement) {
         server.usage.note_changed_settings();
     } else if !is_stateless {
         server.usage.note(Leftover::Resettable);
@@ -53,8 +56,14 @@ pub(crate) fn note_effects(server: &mut Connection, effects: &Effects, session: 
     });
 }
 
-/// Whether a statement may change settings, for the session or the transaction.
-pub(crate) fn changes_settings(traits: Flags, statement: &Examination) -> bool {
+/// Whether a statement may change the settings or the temporary objects on which cached plans depend.
+pub(crate) fn affects_plans(traits: Flags, statement: &Examination) -> bool {
     traits.with(statement.indirect_traits()).has(Flags::MAY_SET.with(Flags::SETS_LOCALLY))
         || statement.effects.has(&[Effect::SetsLocally])
+        || creates_temporary(statement)
+}
+
+fn creates_temporary(Examination { traits, effects, .. }: &Examination) -> bool {
+    traits.has(Flags::CREATES) && traits.has(Flags::MAY_HOLD)
+        || effects.has(&[Effect::CreatesTemporary])
 }

@@ -62,6 +62,7 @@ impl ClientSettings {
             baseline,
             wanted,
             guarded,
+            statement: None,
             routines_version: context.worker.schema.routines(),
         }
     }

@@ -6,6 +6,7 @@
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
 //! otherwise change the statement's behavior; the DDL lock then stays with the node until another node requests it.
 
+use bytes::Bytes;
 use synapsedb_cluster::maintenance_service::MaintenanceContext;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::commits::Shape;
@@ -19,7 +20,7 @@ use crate::session::commit::endpoint_marker::Plan;
 use crate::session::settings::leftover;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
-use crate::wire::messages::{put_message, second_text};
+use crate::wire::messages::{error_field, put_message, second_text, with_error_field};
 
 const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
 const DISCARD_PLANS: &str = "discard plans";
@@ -32,7 +33,9 @@ pub(crate) struct PreambleState {
     /// It was sent, and no Sync follows it.
     lacks_sync: bool,
     /// The router has put DISCARD PLANS inside the Query, and must hide its tag.
-    pub(crate) is_inline: bool,
+    is_inline: bool,
+    /// That command has run, so the position of an error includes its length.
+    is_shifted: bool,
 }
 
 #[derive(Default)]
@@ -60,7 +63,24 @@ impl PreambleState {
 
     /// The Query has ended.
     pub(crate) fn responded(&mut self) {
-        (self.lacks_sync, self.is_inline) = (false, false);
+        (self.lacks_sync, self.is_inline, self.is_shifted) = (false, false, false);
+    }
+
+    /// Whether a CommandComplete is that of the command which the router has put inside the Query.
+    pub(crate) fn takes_tag(&mut self, tag: &[u8]) -> bool {
+        let is_own = tag == b"DISCARD PLANS\0" && std::mem::take(&mut self.is_inline);
+        self.is_shifted |= is_own;
+        is_own
+    }
+
+    /// An error with its position in the client's query string, if that differs.
+    pub(crate) fn with_client_position(&self, error: &[u8]) -> Option<Bytes> {
+        let position: usize = error_field(error, b'P').filter(|_| self.is_shifted)?.parse().ok()?;
+        Some(with_error_field(
+            error,
+            b'P',
+            &position.checked_sub(DISCARD_PLANS.len() + 1)?.to_string(),
+        ))
     }
 }
 
@@ -183,7 +203,7 @@ impl Forwarder<'_, '_> {
     fn first_use_of_inherited_plans(&self, text: &[u8], traits: Flags) -> Option<usize> {
         let (usage, statement) = (&self.server.usage, self.settings.effects.current());
         let is_affected = usage.has_inherited_plans
-            && (usage.has_changed_settings || leftover::changes_settings(traits, statement))
+            && (usage.has_changed_settings || leftover::affects_plans(traits, statement))
             && usage.discarding_request != Some(self.server.expected.request())
             && !self.commit.wrapper.is_ending();
         is_affected.then(|| session_scope::first_use_of_plans(text))?
@@ -207,7 +227,7 @@ impl Forwarder<'_, '_> {
         } else if self.is_busy() {
             return false;
         } else if self.server.status == b'I'
-            || self.server.status == b'T' && !schema_lock::sets_characteristics(head)
+            || self.server.status == b'T' && !precedes_snapshot(head)
         {
             self.prelude(DISCARD_PLANS);
         }
@@ -218,9 +238,7 @@ impl Forwarder<'_, '_> {
     pub(crate) fn with_inline_discard(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         let at = self.first_use_of_inherited_plans(text, traits).filter(|at| *at > 0)?;
         let (setup, rest) = text.split_at(at);
-        let must_be_first = self.server.status == b'E'
-            || schema_lock::sets_characteristics(setup)
-            || session_scope::has_lock_command(setup);
+        let must_be_first = self.server.status == b'E' || precedes_snapshot(setup);
         (must_be_first && !self.is_busy()).then(|| {
             self.statements.preamble.is_inline = true;
             [setup, DISCARD_PLANS.as_bytes(), b";", rest].concat()
@@ -258,4 +276,9 @@ impl Forwarder<'_, '_> {
             sets_characteristics: schema_lock::sets_characteristics(text),
         })
     }
+}
+
+/// Whether SQL has a command before which its transaction must not take a snapshot.
+fn precedes_snapshot(text: &[u8]) -> bool {
+    schema_lock::sets_characteristics(text) || session_scope::has_lock_command(text)
 }

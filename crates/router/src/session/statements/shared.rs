@@ -39,7 +39,7 @@ pub(crate) struct Statement {
     /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
     pub(crate) stale: Cell<bool>,
     /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
-    schema_version: u64,
+    pub(crate) schema_version: u64,
 }
 
 /// The properties of a new statement.
