@@ -362,3 +362,16 @@ async fn cached_plans_do_not_bypass_a_new_temporary_table() {
         client.value("discard temp; select").await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_client_has_the_settings_of_a_login_trigger() {
+    let setup = "create function greet() returns event_trigger language plpgsql as 'begin set app.tenant = guest; end'";
+    let pool = Pool::new("login_trigger", setup).await;
+    if pool.admin.value("select current_setting('server_version_num')::int < 170000").await == "t" {
+        return crate::skip_on_this_machine("login event triggers need PostgreSQL 17");
+    }
+    pool.admin.sql("create event trigger greet on login execute function greet()").await;
+    let (mut setter, mut other) = (pool.client().await, pool.client().await);
+    setter.value("set app.tenant = x").await;
+    assert_eq!([other.value(TENANT).await, setter.value(TENANT).await], ["guest", "x"]);
+}

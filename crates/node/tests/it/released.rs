@@ -48,7 +48,7 @@ async fn data_of_earlier_releases_opens_whole() {
         match commit {
             "111f9a1" => data_of_111f9a1(&nodes).await,
             "83bfbad" => data_of_83bfbad(&released, &nodes).await,
-            "a509d863" => data_of_a509d863(&released, &nodes).await,
+            "a509d863" | "6b8794d3" => sharded_data(commit, &released, &nodes).await,
             _ => {
                 crate::skip_on_this_machine(&format!("{name} opens, but its contents are unknown"))
             }
@@ -71,7 +71,7 @@ fn archives(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-async fn data_of_a509d863(released: &Released, nodes: &[Server]) {
+async fn sharded_data(commit: &str, released: &Released, nodes: &[Server]) {
     let notes = "53|7f85620e387c95561f9e7536af1028f4";
     let (purchases, tree) = ("select count(*), sum(amount) from purchase", "select n from tree");
     let endpoints = ENDPOINTS.map(|port| Server::new(format!("the endpoint at {port}"), port));
@@ -89,9 +89,11 @@ async fn data_of_a509d863(released: &Released, nodes: &[Server]) {
         (select string_agg(distinct relation::text, ' ') from synapsedb.shard_replicas)
         from synapsedb.distributed_tables";
     all_show(&stores, distributed, "customer purchase|purchase").await;
-    // That release could not apply node 3's update by a key of type ltree.
-    assert_eq!(nodes[2].value(tree).await, "70");
-    released.run(&["repl", "retry", "--all"]);
+    if commit == "a509d863" {
+        // That release could not apply node 3's update by a key of type ltree.
+        assert_eq!(nodes[2].value(tree).await, "70");
+        released.run(&["repl", "retry", "--all"]);
+    }
     all_show(nodes, tree, "70").await;
     all_show(nodes, "select count(*) from synapsedb.quarantine", "0").await;
     new_rows_replicate(nodes).await;

@@ -73,8 +73,8 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
             tokio::time::sleep(REBALANCING).await;
         }
         for &clients in &options.clients {
-            // The first run opens server connections and fills caches.
-            let warm_up = Options { seconds: 1, ..options.clone() };
+            // The first run opens server connections and fills caches. Its time includes the logins.
+            let warm_up = Options { seconds: 1 + clients / 25, ..options.clone() };
             for system in &systems {
                 measure(system, workload, script.path(), clients, &warm_up)
                     .await

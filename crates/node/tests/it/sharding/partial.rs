@@ -4,6 +4,7 @@ mod backups;
 mod costs;
 mod errors;
 mod faults;
+mod isolation;
 mod migrations;
 mod plans;
 mod reads;
