@@ -38,8 +38,10 @@ impl Level {
     pub const TERMS: Self = Self(3);
     /// Raft records the incomplete nodes. Verification covers generated columns and the rows of keyless tables.
     pub const GAPS: Self = Self(4);
+    /// Raft records the suspect nodes, and automatic repair copies only the rows that are known to be missing.
+    pub const CONTAINMENT: Self = Self(5);
     /// That of this version.
-    pub const OWN: Self = Self::GAPS;
+    pub const OWN: Self = Self::CONTAINMENT;
 }
 
 impl Default for Level {

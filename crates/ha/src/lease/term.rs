@@ -96,10 +96,12 @@ pub(super) async fn maintain(member: &Member, epoch: Epoch) {
     }
 }
 
-/// Enables the recording of gaps before it is needed, because the level cannot rise while a member is down.
+/// Raises the protocol level before it is needed, because it cannot rise while a member is down.
 async fn raise_level(member: &Member) -> Result<()> {
-    if member.raft.state().level < Level::GAPS && may_raise(member, Level::GAPS) {
-        propose(member, Command::RaiseLevel { level: Level::GAPS }).await?;
+    for level in [Level::CONTAINMENT, Level::GAPS] {
+        if member.raft.state().level < level && may_raise(member, level) {
+            return propose(member, Command::RaiseLevel { level }).await;
+        }
     }
     Ok(())
 }
