@@ -118,7 +118,7 @@ pub(super) async fn start_on_any(
     Err(refusal)
 }
 
-/// The active nodes in order of preference: available, complete, not the primary, and already archiving.
+/// The active nodes in order of preference: available, sound, not the primary, and already archiving.
 pub(super) fn candidates(context: &BackupContext) -> Vec<NodeId> {
     let state = context.raft.state();
     let archiver = context.status.lock().newest().map(|newest| newest.source.0);
@@ -126,7 +126,7 @@ pub(super) fn candidates(context: &BackupContext) -> Vec<NodeId> {
     nodes.sort_by_cached_key(|node| {
         (
             !context.is_available(*node),
-            !state.gaps.is_complete(*node),
+            state.soundness(*node),
             state.primary == Some(*node),
             archiver != Some(*node),
         )

@@ -111,6 +111,12 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
     } else if !is_blocked && awaits_primary(facts, config) {
         return Decision::NobodyEligible;
     }
+    let is_sound = |node: &NodeId| facts.state.is_sound(*node);
+    if eligible.iter().any(is_sound) {
+        eligible.retain(is_sound);
+    } else if !must && !is_blocked {
+        return Decision::Keep;
+    }
     let is_wanted = |node: &NodeId| !is_last_resort(facts, *node);
     if eligible.iter().any(is_wanted) {
         eligible.retain(is_wanted);
@@ -142,9 +148,10 @@ fn can_serve(node: &NodeFacts) -> bool {
     node.reachable && node.agent == Agent::Alive && node.takes_writes && !node.has_failed
 }
 
-/// Whether a node is drained, or its disk is nearly full.
+/// Whether a node is drained or corrupt, or its disk is nearly full.
 fn is_last_resort(facts: &Facts<'_>, node: NodeId) -> bool {
     facts.state.maintenance.contains_key(&node)
+        || facts.state.suspects.is_corrupt(node)
         || facts.nodes.get(&node).is_some_and(|node| node.short_of_space)
 }
 
@@ -384,6 +391,36 @@ mod tests {
         assert_eq!(at(1, &state, &nodes, Some(0)), Decision::Appoint(node(3)));
         report_gap(&mut state, 3, false);
         assert_eq!(at(90_000, &state, &nodes, None), Decision::Keep);
+    }
+
+    fn report_suspicion(state: &mut ClusterState, number: u16, is_corrupt: bool) {
+        let suspicion = Some(crate::suspect::Suspicion { cause: String::new(), is_corrupt });
+        let database = crate::database::DatabaseId::MAIN;
+        state.apply(&Command::SetSuspicion { node: node(number), database, suspicion });
+    }
+
+    #[test]
+    fn a_suspect_node_ranks_between_sound_and_incomplete_nodes_and_causes_no_wait() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        nodes.get_mut(&node(1)).unwrap().has_failed = true;
+        report_suspicion(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        report_suspicion(&mut state, 3, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(2)));
+        report_gap(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+    }
+
+    #[test]
+    fn a_suspect_primary_yields_only_if_it_is_corrupt_and_another_node_is_sound() {
+        let (mut state, nodes) = (cluster(Some(1)), all_well());
+        report_suspicion(&mut state, 1, false);
+        report_suspicion(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Keep);
+        report_suspicion(&mut state, 1, true);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        report_suspicion(&mut state, 3, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Keep);
     }
 
     #[test]

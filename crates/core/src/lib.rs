@@ -9,7 +9,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`doctor`], [`gap`], [`hba`], [`link`] |
+//! | | | [`doctor`], [`gap`], [`hba`], [`link`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
 //!
@@ -47,6 +47,7 @@ pub mod sequence;
 pub mod shard;
 pub mod source;
 pub mod state;
+pub mod suspect;
 pub mod term;
 pub mod time;
 pub mod two_phase;

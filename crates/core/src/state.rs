@@ -18,6 +18,7 @@ use crate::gap::Gaps;
 use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::shard::ShardMap;
+use crate::suspect::Suspects;
 use crate::term::Terms;
 
 /// The maximum number of current and removed members. Version vectors keep the entries of removed nodes, and their
@@ -109,6 +110,9 @@ pub struct ClusterState {
     /// The members that lack part of an acknowledged transaction.
     #[serde(default, skip_serializing_if = "Gaps::is_empty")]
     pub gaps: Gaps,
+    /// The members in which verification has found a corrupt or differing table.
+    #[serde(default, skip_serializing_if = "Suspects::is_empty")]
+    pub suspects: Suspects,
 }
 
 /// A node as it registered last.
@@ -189,10 +193,7 @@ impl ClusterState {
             Command::DismissMember { node } => self.dismiss(*node),
             Command::SetPrimary { node, expected } => self.set_primary(*node, *expected),
             Command::RemoveMember { node } => self.remove(*node),
-            Command::RaiseLevel { level } => {
-                let level = self.level.max(*level);
-                Ok(changed(std::mem::replace(&mut self.level, level) != level))
-            }
+            Command::RaiseLevel { level } => Ok(self.raise_level(*level)),
             Command::Pause { paused } => {
                 Ok(changed(std::mem::replace(&mut self.paused, *paused) != *paused))
             }
@@ -222,12 +223,14 @@ impl ClusterState {
             Command::SetGap { node, database, gap } => self
                 .known_present(*node)
                 .map(|()| changed(self.gaps.set(*node, *database, gap.as_ref()))),
+            Command::SetSuspicion { node, database, suspicion } => self
+                .known_present(*node)
+                .map(|()| changed(self.suspects.set(*node, *database, suspicion.as_ref()))),
             Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
         };
         if outcome == Ok(Outcome::Applied) {
             self.update_replicas();
-            self.prune_gaps();
-            self.slot_node = self.slot_node.filter(|node| self.known_present(*node).is_ok());
+            self.prune_references();
         }
         outcome.unwrap_or_else(Outcome::Refused)
     }
@@ -285,7 +288,7 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the two states differ only in their terms, DDL lock, shard map, databases, gaps and configuration.
+    /// Whether the states differ only in their terms, DDL lock, shard map, databases, gaps, suspects and configuration.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
         *self
             == Self {
@@ -296,16 +299,24 @@ impl ClusterState {
                 shards: self.shards.clone(),
                 databases: self.databases.clone(),
                 gaps: self.gaps.clone(),
+                suspects: self.suspects.clone(),
                 ..other.clone()
             }
     }
 
-    fn prune_gaps(&mut self) {
-        let mut gaps = std::mem::take(&mut self.gaps);
-        gaps.prune(self.primary, |node, database| {
-            self.known_present(node).is_ok() && !self.databases.dropped.contains(&database)
-        });
-        self.gaps = gaps;
+    /// Removes what refers to a removed member or a dropped database.
+    fn prune_references(&mut self) {
+        let present: Vec<NodeId> = self.present().map(|(node, _)| node).collect();
+        let dropped = &self.databases.dropped;
+        let exists = |node, database| present.contains(&node) && !dropped.contains(&database);
+        self.gaps.prune(self.primary, exists);
+        self.suspects.prune(exists);
+        self.slot_node = self.slot_node.filter(|node| present.contains(node));
+    }
+
+    fn raise_level(&mut self, level: Level) -> Outcome {
+        let level = self.level.max(level);
+        changed(std::mem::replace(&mut self.level, level) != level)
     }
 
     fn begin_term(

@@ -355,7 +355,9 @@ impl Handle {
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         let command = match self.database() {
             DatabaseId::MAIN => command,
-            _ if matches!(command, Command::SetGap { .. }) => command,
+            _ if matches!(command, Command::SetGap { .. } | Command::SetSuspicion { .. }) => {
+                command
+            }
             id => Command::Database(id, database::Change::Command(Box::new(command))),
         };
         propose::propose(&self.shared, command).await

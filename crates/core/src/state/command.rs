@@ -144,6 +144,15 @@ pub enum Command {
         /// `None` if the node is complete.
         gap: Option<crate::gap::Gap>,
     },
+    /// A node reports whether it is suspect in a database.
+    SetSuspicion {
+        /// The node.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+        /// `None` if the node is not suspect.
+        suspicion: Option<crate::suspect::Suspicion>,
+    },
 }
 
 impl Command {
@@ -165,6 +174,7 @@ impl Command {
             Self::ClaimSlots { .. } | Self::ReleaseSlots { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
             Self::SetGap { .. } => Level::GAPS,
+            Self::SetSuspicion { .. } => Level::CONTAINMENT,
             Self::Database(..) => Level::TERMS,
             Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
             Self::Job(_) | Self::Shards { .. } => Level::TERMS,

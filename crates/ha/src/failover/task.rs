@@ -270,7 +270,7 @@ fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> Strin
         Some(facts) if !facts.takes_writes => {
             "its server does not accept connections, or its clock was set back"
         }
-        Some(_) => "it is incomplete or drained, or its disk is nearly full",
+        Some(_) => "it is incomplete, corrupt or drained, or its disk is nearly full",
     };
     format!("node {node} is proposed as the primary to replace node {before}: {reason}")
 }

@@ -358,7 +358,7 @@ impl Switchover {
             self.databases
                 .wait_for(to, &self.databases.committed(from, left()).await?, left())
                 .await?;
-            if let Some(reason) = self.incompleteness(to, force) {
+            if let Some(reason) = self.data_defect(to, force) {
                 bail!(reason);
             }
             self.hold(HoldRequest { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
@@ -377,10 +377,14 @@ impl Switchover {
         }
     }
 
-    /// Why a node lacks the data to become the primary. `force` overrides that only if no complete node is running.
-    fn incompleteness(&self, node: NodeId, force: bool) -> Option<String> {
+    /// Why a node's data is unfit for a primary. `force` overrides a gap only if no complete node is running.
+    fn data_defect(&self, node: NodeId, force: bool) -> Option<String> {
         let (state, view) = (self.raft.state(), self.gossip.view());
-        let (_, gap) = state.gaps.of(node).next()?;
+        let Some((_, gap)) = state.gaps.of(node).next() else {
+            let (_, suspicion) = state.suspects.of(node).next().filter(|_| !force)?;
+            let cause = &suspicion.cause;
+            return Some(format!("node {node} is suspect: {cause} (see synapsedb status)"));
+        };
         let is_better =
             |other| state.gaps.is_complete(other) && lag_ms(&view, other, self.me).is_some();
         (!force || state.active_nodes().any(is_better))
@@ -422,11 +426,11 @@ impl Switchover {
                 refused(format!("node {to} is not ready to accept writes (see synapsedb status)"))
             }
             wanted => {
-                let best = || fit.into_values().min_by_key(|node| !state.gaps.is_complete(*node));
+                let best = || fit.into_values().min_by_key(|node| state.soundness(*node));
                 let Some(to) = wanted.or_else(best) else {
                     return refused("no other node is ready to accept writes".to_owned());
                 };
-                self.incompleteness(to, request.force).map_or(Ok((state.primary, to)), refused)
+                self.data_defect(to, request.force).map_or(Ok((state.primary, to)), refused)
             }
         }
     }

@@ -128,7 +128,7 @@ impl Switchover {
             && role.is_none_or(|role| role == body.role)
             && (body.role == Role::Primary
                 || body.lag_bytes <= lag_max
-                    && self.raft.state().gaps.is_complete(self.me)
+                    && self.raft.state().is_sound(self.me)
                     && !self.raft.state().maintenance.contains_key(&self.me));
         let status = if is_it { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         (status, Json(body)).into_response()

@@ -307,7 +307,7 @@ impl<'a> Agents<'a> {
                 None => bail!("no other member is active; {unchanged}"),
             }
         }
-        fit.sort_by_key(|node| !state.gaps.is_complete(node.id));
+        fit.sort_by_key(|node| state.soundness(node.id));
         let mut source = fit[0];
         self.wait(progress, "Selecting a source node", SOURCE_TIMEOUT, |_| {
             let mut reasons = Vec::new();

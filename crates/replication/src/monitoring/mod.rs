@@ -107,8 +107,10 @@ impl Handle {
 
     /// Like [`Self::has_caught_up`], also if a member has been down since the database was created.
     pub fn can_own_shards(&self) -> bool {
+        let node = &self.parts.recent.node;
         self.not_ready().is_none()
-            && self.parts.recent.node.gaps.cause().is_none()
+            && node.gaps.cause().is_none()
+            && node.raft.state().suspects.get(node.identity.node, node.database()).is_none()
             && status::follows_running_members(&self.parts)
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn find(
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
             let mut others = routes.readers_but(address.node);
-            others.retain(|other| routes.check_complete(reading, other.node).is_ok());
+            others.retain(|other| routes.check_sound(reading, other.node).is_ok());
             (address, others)
         }
         Placement::Only(address) => (address, Vec::new()),

@@ -51,6 +51,8 @@ pub enum RouteError {
         /// What the node lacks.
         cause: String,
     },
+    /// The only nodes that could serve the read are suspect in the database: one of them, and the cause.
+    Suspect(NodeId, String),
     /// Another node is about to be the primary.
     Switchover,
     /// The agent is stopping.
@@ -126,6 +128,7 @@ impl fmt::Display for RouteError {
             Self::Incomplete { node, database, cause } => {
                 write!(f, "database \"{database}\" is incomplete on node {node}: {cause}")
             }
+            Self::Suspect(node, cause) => write!(f, "node {node} is suspect: {cause}"),
             Self::Switchover => f.write_str("a switchover is in progress"),
             Self::Draining => f.write_str("this agent is stopping"),
             Self::NoneReady(members) if members.is_empty() => {

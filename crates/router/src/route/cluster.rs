@@ -115,17 +115,17 @@ impl Cluster {
         if self.is_main(database) { Some(DatabaseId::MAIN) } else { state.databases.find(database) }
     }
 
-    /// The error for a client of a database that a node must not serve, because it lacks part of a transaction.
-    pub(crate) fn check_complete(&self, database: &str, node: NodeId) -> Result<(), RouteError> {
+    /// The error for a client of a database that a node must not serve, because the node is incomplete or suspect.
+    pub(crate) fn check_sound(&self, database: &str, node: NodeId) -> Result<(), RouteError> {
         let state = self.state.borrow();
-        match self.database_id_in(&state, database).and_then(|id| state.gaps.blocking(node, id)) {
-            Some(gap) => Err(RouteError::Incomplete {
-                node,
-                database: database.to_owned(),
-                cause: gap.cause.clone(),
-            }),
-            None => Ok(()),
+        let Some(id) = self.database_id_in(&state, database) else { return Ok(()) };
+        if let Some(gap) = state.gaps.blocking(node, id) {
+            let (database, cause) = (database.to_owned(), gap.cause.clone());
+            return Err(RouteError::Incomplete { node, database, cause });
         }
+        let suspicion = state.blocking_suspicion(node, id);
+        suspicion
+            .map_or(Ok(()), |suspicion| Err(RouteError::Suspect(node, suspicion.cause.clone())))
     }
 
     /// The replication whose positions apply to a database.

@@ -59,8 +59,8 @@ struct RoutingTable {
     readers: Result<Vec<Reader>, RouteError>,
     /// The shard owners other than the primary.
     owners: Vec<Rc<Address>>,
-    /// Whether any node is incomplete.
-    has_gaps: bool,
+    /// Whether any node is incomplete or suspect.
+    has_defects: bool,
 }
 
 struct Reader {
@@ -77,7 +77,7 @@ impl Routes {
             primary: Err(RouteError::NoPrimary),
             readers: Err(RouteError::NoPrimary),
             owners: Vec::new(),
-            has_gaps: false,
+            has_defects: false,
         };
         let routes = Self {
             servers,
@@ -121,7 +121,7 @@ impl Routes {
             Endpoint::Read => table.readers.as_ref().map_err(RouteError::clone)?,
         };
         if let Some(only) = reading.only {
-            self.check_complete(reading, only)?;
+            self.check_sound(reading, only)?;
             let mut named = readers.iter().filter(|reader| reader.address.node == only);
             return named.next().map(|one| Rc::clone(&one.address)).ok_or_else(|| {
                 match self.cluster.state.borrow().slot_node == Some(only) {
@@ -130,13 +130,12 @@ impl Routes {
                 }
             });
         }
-        let is_complete =
-            |reader: &&Reader| self.check_complete(reading, reader.address.node).is_ok();
+        let is_sound = |reader: &&Reader| self.check_sound(reading, reader.address.node).is_ok();
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
         if (reading.consistency.keeps_home() || reading.listens)
             && !reading.leaves
             && !reading.roams
-            && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_complete)
+            && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_sound)
             // What it listens to is heard there and nowhere else.
             && (home.behind_ms.is_none() || reading.listens)
             && self.servers.passage(home.address.node) == BreakerState::Closed
@@ -155,10 +154,10 @@ impl Routes {
                 reader.homed.get() / nearness,
             )
         };
-        let Some(best) = readers.iter().filter(is_complete).min_by_key(rank) else {
+        let Some(best) = readers.iter().filter(is_sound).min_by_key(rank) else {
             for address in table.primary.iter().chain(readers.iter().map(|reader| &reader.address))
             {
-                self.check_complete(reading, address.node)?;
+                self.check_sound(reading, address.node)?;
             }
             return Err(RouteError::NoneReady(Vec::new()));
         };
@@ -168,16 +167,17 @@ impl Routes {
         Ok(Rc::clone(&best.address))
     }
 
-    /// Fails if a node lacks part of a transaction in the session's database.
-    pub(crate) fn check_complete(
-        &self,
-        reading: &ReadState,
-        node: NodeId,
-    ) -> Result<(), RouteError> {
-        if !self.table.borrow().has_gaps {
+    /// Fails if a node is incomplete or suspect in the session's database.
+    pub(crate) fn check_sound(&self, reading: &ReadState, node: NodeId) -> Result<(), RouteError> {
+        if !self.table.borrow().has_defects {
             return Ok(());
         }
-        self.cluster.check_complete(&reading.database, node)
+        let holds_slots = || self.cluster.state.borrow().slot_node == Some(node);
+        match self.cluster.check_sound(&reading.database, node) {
+            // A replication slot cannot move, and a suspect node has applied every change.
+            Err(RouteError::Suspect(..)) if reading.only == Some(node) && holds_slots() => Ok(()),
+            result => result,
+        }
     }
 
     /// The nodes that are not read from since they are too far behind, each with by how many milliseconds.
@@ -213,7 +213,7 @@ impl Routes {
                 !self.is_held(reading)
                     && self.writer(reading).is_ok_and(|writer| writer.node == node)
             }
-            Endpoint::Read => self.check_complete(reading, node).is_ok(),
+            Endpoint::Read => self.check_sound(reading, node).is_ok(),
         }
     }
 
@@ -232,7 +232,7 @@ impl Routes {
         if !is_leased {
             return Err(RouteError::NoLease(primary.node));
         }
-        self.check_complete(reading, primary.node).map(|()| Rc::clone(writer))
+        self.check_sound(reading, primary.node).map(|()| Rc::clone(writer))
     }
 
     /// Interrupts a session whose node no longer serves it.
@@ -241,14 +241,15 @@ impl Routes {
             self.cluster.is_writer(state, &entry.client.database, node)
         });
         // A client of the write endpoint is at another node only for its replication slot.
-        if !state.gaps.is_empty()
+        if state.has_defects()
             && entry.route.get().to == Endpoint::Read
             && entry.client.endpoint != Endpoint::Write
             && let Some((node, database)) =
                 entry.node().zip(self.cluster.database_id_in(state, &entry.client.database))
-            && state.gaps.blocking(node, database).is_some()
+            && (state.gaps.blocking(node, database).is_some()
+                || state.blocking_suspicion(node, database).is_some())
         {
-            entry.tell(EndRequest::Incomplete);
+            entry.tell(EndRequest::Unsound);
         }
     }
 
@@ -369,7 +370,7 @@ impl Routes {
         };
         let owners = state.all_owners().into_iter().filter_map(owner).collect();
         *self.table.borrow_mut() =
-            RoutingTable { primary, readers, owners, has_gaps: !state.gaps.is_empty() };
+            RoutingTable { primary, readers, owners, has_defects: state.has_defects() };
         let others = view.members.keys().copied().filter(|node| !state.is_any_writer(*node));
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }

@@ -22,8 +22,8 @@ use crate::wire::messages::Failure;
 pub(crate) enum EndRequest {
     /// The primary is another node now, or none: the transaction on the old one must end.
     PrimaryChanged(Option<NodeId>),
-    /// The node from which it reads is about to commit only part of a transaction.
-    Incomplete,
+    /// The node from which it reads has become suspect, or is about to commit only part of a transaction.
+    Unsound,
     /// The agent stops.
     Draining,
     /// An operator has ended it.
@@ -209,7 +209,7 @@ impl SessionEntry {
         match self.end.get() {
             Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
             _ if end == EndRequest::Missed => self.missed.set(true),
-            Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete | EndRequest::Missed)
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound | EndRequest::Missed)
             | None => self.end.set(Some(end)),
         }
         self.wake();
@@ -309,7 +309,7 @@ impl SessionEntry {
 
     /// The session has let go of the old primary.
     pub(crate) fn settled(&self) {
-        if let Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) = self.end.get() {
+        if let Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) = self.end.get() {
             self.end.set(None);
         }
     }

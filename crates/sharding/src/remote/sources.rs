@@ -229,14 +229,16 @@ pub(super) async fn choose(
     let placements = catalog::placements(agent).await.map_err(Failure::transient)?;
     let (mut replicas, state) = (agent::replicas(&agent.cluster, &placements), agent.state());
     replicas.retain(|(node, _)| {
-        state.is_writer(agent.database, *node) || state.gaps.get(*node, agent.database).is_none()
+        state.is_writer(agent.database, *node)
+            || state.gaps.get(*node, agent.database).is_none()
+                && state.suspects.get(*node, agent.database).is_none()
     });
     replicas.sort_by_key(|(node, _)| is_preferred(node));
     let mut writers = replicas.clone();
     writers.retain(|(node, _)| state.is_writer(agent.database, *node));
     cover(&writers, shards).or_else(|_| cover(&replicas, shards)).map_err(|missing| {
         Failure::transient(format_args!(
-            "{} shards have no running replica that is complete; see `synapsedb status`",
+            "{} shards have no running replica that is complete and not suspect; see `synapsedb status`",
             missing.len()
         ))
     })

@@ -156,7 +156,7 @@ impl Console {
             Some(EndRequest::Killed) => std::task::Poll::Ready((EndedBy::Killed, Some(killed()))),
             Some(
                 EndRequest::PrimaryChanged(_)
-                | EndRequest::Incomplete
+                | EndRequest::Unsound
                 | EndRequest::Deaf
                 | EndRequest::Missed,
             )

@@ -359,7 +359,7 @@ async fn wait_for_resume(account: &Account, entry: &SessionEntry) -> Result<(), 
         Some(EndRequest::Killed) => std::task::Poll::Ready(killed()),
         Some(
             EndRequest::PrimaryChanged(_)
-            | EndRequest::Incomplete
+            | EndRequest::Unsound
             | EndRequest::Deaf
             | EndRequest::Missed,
         )

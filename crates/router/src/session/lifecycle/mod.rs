@@ -269,7 +269,7 @@ impl Session {
                 | EndRequest::Deaf
                 | EndRequest::Missed),
             ) => return Poll::Ready(Err(self.termination_for(end))),
-            Some(EndRequest::PrimaryChanged(_) | EndRequest::Incomplete) => {
+            Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) => {
                 self.context.entry.settled()
             }
             None => {}

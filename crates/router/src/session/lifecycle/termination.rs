@@ -92,7 +92,7 @@ impl Session {
                 Some(config.primary_change_grace_ms)
             }
             EndRequest::Draining => Some(config.drain_ms),
-            EndRequest::Incomplete => Some(READER_GRACE_MS),
+            EndRequest::Unsound => Some(READER_GRACE_MS),
             EndRequest::Killed => Some(0),
             EndRequest::Missed => None,
         };
@@ -115,7 +115,7 @@ impl Session {
             checkout.server.io.discard_unsent();
         }
         match (reason, end) {
-            (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Incomplete)
+            (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Unsound)
                 if !self.context.keeps_server() =>
             {
                 self.context.entry.settled();
@@ -180,12 +180,13 @@ impl Session {
                 Termination::telling(EndedBy::PrimaryChanged, &primary_changed(primary))
             }
             EndRequest::Draining => Termination::telling(EndedBy::Draining, &draining()),
-            EndRequest::Incomplete => Termination::telling(
+            EndRequest::Unsound => Termination::telling(
                 EndedBy::Killed,
                 &Failure {
                     sqlstate: "57P01",
-                    message: "terminating connection because its node has become incomplete"
-                        .to_owned(),
+                    message:
+                        "terminating connection because its node has become incomplete or suspect"
+                            .to_owned(),
                     hint:
                         "Reconnect to read from another node. `synapsedb status` shows the cause."
                             .to_owned(),
