@@ -9,8 +9,8 @@ use clap::{Parser, Subcommand};
 use synapsedb_dev::causality::{self, Workload};
 use synapsedb_dev::chaos::{self, Fault};
 use synapsedb_dev::{
-    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, reach, regress,
-    sim, tidy, warehouses,
+    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, neighbors, reach,
+    regress, sim, tidy, warehouses,
 };
 
 /// The developer's commands.
@@ -65,6 +65,8 @@ enum Task {
         subject: Subject,
         #[command(flatten)]
         options: failover::Options,
+        #[command(flatten)]
+        neighbor_options: neighbors::Options,
         /// `sharding`: stores each shard on this number of nodes.
         #[arg(long, value_parser = clap::value_parser!(u16).range(2..=3))]
         replicas: Option<u16>,
@@ -119,6 +121,8 @@ enum Subject {
     Failover,
     /// A ledger on distributed tables during a rolling update.
     Sharding,
+    /// A ledger during faults in other tables and databases.
+    Neighbors,
 }
 
 #[derive(Subcommand)]
@@ -193,6 +197,10 @@ fn run(task: Task) -> Result<()> {
         }
         Task::Soak { subject: Subject::Failover, options, .. } => {
             failover::run(&release_binary()?, &options)
+        }
+        Task::Soak { subject: Subject::Neighbors, neighbor_options, seed, .. } => {
+            let seed = seed.unwrap_or_else(rand::random);
+            async_run(neighbors::run(release_binary()?, neighbor_options, seed))
         }
         Task::Soak { subject: Subject::Sharding, options, replicas, .. } => {
             let older = options.update_from.as_deref();

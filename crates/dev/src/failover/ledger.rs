@@ -6,13 +6,15 @@ use anyhow::{Result, bail};
 
 /// The number of accounts in `tables.sql`. Each starts with a balance of 0.
 const ACCOUNTS: i64 = 20;
+/// Creates the accounts and the ledger.
+pub(crate) const TABLES: &str = include_str!("tables.sql");
 /// The query whose output [`wrong_balances`] checks.
-pub(super) const BOOKS: &str = include_str!("books.sql");
+pub(crate) const BOOKS: &str = include_str!("books.sql");
 const TAG_PREFIX: &str = "operation-";
 
 /// An account whose balance contradicts the ledger.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct WrongBalance {
+pub(crate) struct WrongBalance {
     account: i64,
     /// `None` if the account's row is missing.
     balance: Option<i64>,
@@ -20,7 +22,7 @@ pub(super) struct WrongBalance {
 }
 
 /// The statements of a transfer: two updates and a ledger row. The last statement returns the sum of all balances.
-pub(super) fn transfer(id: i64) -> String {
+pub(crate) fn transfer(id: i64) -> String {
     let mixed = (id.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 24).abs();
     let source = mixed % ACCOUNTS;
     let target = (source + 1 + mixed / ACCOUNTS % (ACCOUNTS - 1)) % ACCOUNTS;
@@ -40,18 +42,18 @@ pub(super) fn transfer(id: i64) -> String {
 }
 
 /// The text that identifies an operation in the row that it inserts.
-pub(super) fn tag(id: i64) -> String {
+pub(crate) fn tag(id: i64) -> String {
     format!("{TAG_PREFIX}{id}")
 }
 
 /// The operations whose tags occur in a text.
-pub(super) fn tagged(text: &str) -> BTreeSet<i64> {
+pub(crate) fn tagged(text: &str) -> BTreeSet<i64> {
     let number = |rest: &str| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok();
     text.split(TAG_PREFIX).skip(1).filter_map(number).collect()
 }
 
 /// The accounts whose balances contradict the ledger, from the output of [`BOOKS`] as `psql -At` prints it.
-pub(super) fn wrong_balances(books: &str) -> Result<Vec<WrongBalance>> {
+pub(crate) fn wrong_balances(books: &str) -> Result<Vec<WrongBalance>> {
     let mut balances = BTreeMap::<i64, i64>::new();
     let mut implied: BTreeMap<i64, i64> = (0..ACCOUNTS).map(|account| (account, 0)).collect();
     for line in books.lines() {

@@ -4,7 +4,7 @@
 //! The nodes and the clients are machines of their own (network namespaces), so a frozen or lost host cannot answer for
 //! the others, as it could where all share one address.
 
-mod ledger;
+pub(crate) mod ledger;
 mod site;
 mod workloads;
 mod writers;

@@ -40,7 +40,7 @@ impl Site {
             ensure!(joining.wait()?.success(), "machine {machine} has not joined");
         }
         site.wait_well(Duration::from_secs(90))?;
-        site.said(1, &["psql", "1", "-qc", include_str!("tables.sql")])?;
+        site.said(1, &["psql", "1", "-qc", ledger::TABLES])?;
         site.wait_well(Duration::from_secs(90))?;
         Ok(site)
     }

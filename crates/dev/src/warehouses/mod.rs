@@ -136,11 +136,12 @@ pub fn check_outcomes(present: &BTreeSet<String>, outcomes: &Outcomes) {
 }
 
 /// Whether an error reports a rollback or a lost connection.
-fn is_transient(error: &str) -> bool {
+pub(crate) fn is_transient(error: &str) -> bool {
     [" ", "08", "40", "57"].iter().any(|class| error.starts_with(class))
 }
 
-fn describe(error: &tokio_postgres::Error) -> String {
+/// The SQLSTATE, if any, followed by a space and the message.
+pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     format!("{} {}", error.code().map_or("", |code| code.code()), words(error))
 }
 

@@ -66,6 +66,7 @@ mod maintenance;
 mod manual;
 mod migrations;
 mod mirror;
+mod neighbors;
 mod node_ids;
 mod not_replicated;
 mod operations;
