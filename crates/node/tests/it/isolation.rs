@@ -375,3 +375,48 @@ async fn every_client_has_the_settings_of_a_login_trigger() {
     setter.value("set app.tenant = x").await;
     assert_eq!([other.value(TENANT).await, setter.value(TENANT).await], ["guest", "x"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deferred_triggers_use_no_plan_of_another_time_zone() {
+    let setup = "alter database triggers set timezone = 'UTC';
+        create table t (id int primary key, epoch int); grant all on t to public;
+        create function stamp() returns trigger language plpgsql as $$ begin
+            update t set epoch = extract(epoch from timestamptz '1970-01-01') where id = new.id; return null; end $$;
+        create constraint trigger stamp after insert on t initially deferred for each row execute function stamp()";
+    let pool = Pool::new("triggers", setup).await;
+    let (mut utc, mut tokyo) = (pool.client().await, pool.client().await);
+    utc.query("insert into t values (1)").await;
+    for sql in ["begin", "insert into t values (2)", "set local timezone = 'Asia/Tokyo'", "commit"]
+    {
+        tokyo.query(sql).await;
+    }
+    assert_eq!(utc.value("select array_agg(epoch order by id) from t").await, "{0,-32400}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prepared_statements_keep_their_types_on_another_connection() {
+    let setup = "create table t (id int primary key, n int); insert into t values (1, 1); grant all on t to public";
+    let pool = Pool::new("signatures", setup).await;
+    let (mut client, mut other) = (pool.client().await, pool.client().await);
+    let update = "update t set id = id + 1 returning n";
+    x([parse("changed", update), parse("same", "select id from t where n = $1"), sync()])
+        .on(&mut client)
+        .await;
+    other.query("deallocate all").await;
+    pool.admin.sql("alter table t alter n type real").await;
+    for _ in 0..2 {
+        let lines = run("changed", &[]).on(&mut client).await;
+        assert!(
+            lines[0].contains("C=0A000 M=cached plan must not change result type"),
+            "{lines:?}"
+        );
+    }
+    assert!(run("same", &["1"]).on(&mut client).await.contains(&"D 1".to_owned()));
+    let lines = run("same", &["1.5"]).on(&mut client).await;
+    assert!(lines[0].contains("for type integer"), "{lines:?}");
+    client.query("set timezone = 'Asia/Tokyo'").await;
+    let lines = run("same", &["1.5"]).on(&mut client).await;
+    assert!(lines[0].contains("for type integer"), "{lines:?}");
+    x([parse("new", update), sync()]).on(&mut client).await;
+    assert!(run("new", &[]).on(&mut client).await.contains(&"D 1".to_owned()));
+}

@@ -47,13 +47,14 @@ pub fn has_only_stateless_commands(text: &[u8]) -> bool {
 
 /// The offset of the first statement of a query string that can execute cached plans.
 pub fn first_use_of_plans(text: &[u8]) -> Option<usize> {
-    let others = ["call", "do", "execute", "explain", "declare", "fetch", "truncate", "refresh"];
+    let others =
+        ["call", "do", "execute", "explain", "declare", "fetch", "move", "truncate", "refresh"];
     let first = full_texts(text).find(|statement| {
         has_verb(statement, QUERY_VERBS)
             || has_verb(statement, &others)
             || has_verb(statement, &["create"]) && runs_code(statement)
-            || has_verb(statement, &["alter"])
-                && Tokens::of(statement).is(1, &["table"])
+            || has_verb(statement, &["alter", "create"])
+                && Tokens::of(statement).is(1, &["table", "domain", "index", "unique"])
                 && !contains(statement, b"concurrently")
     });
     first.map(|statement| statement.as_ptr().addr() - text.as_ptr().addr())

@@ -7,7 +7,6 @@ use std::rc::{Rc, Weak};
 
 use super::baseline::Baseline;
 use super::connection::Connection;
-use super::pending_responses::StatementId;
 use super::session_entry::SessionEntry;
 use super::settings::{Settings, without_application};
 
@@ -35,7 +34,7 @@ pub(crate) struct Usage {
     pub(crate) has_inherited_plans: bool,
     /// The settings may have changed, at least for one transaction.
     pub(crate) has_changed_settings: bool,
-    has_temporary_objects: bool,
+    pub(crate) has_temporary_objects: bool,
     /// The request with which DISCARD PLANS was last sent.
     pub(crate) discarding_request: Option<u64>,
 }
@@ -49,8 +48,6 @@ pub(crate) struct Claim {
     /// See [`Connection::guarded`].
     pub(crate) guarded: bool,
     pub(crate) routines_version: u64,
-    /// A statement that was prepared before DDL. Only the connections that have it detect a changed result type.
-    pub(crate) statement: Option<StatementId>,
 }
 
 impl Usage {
@@ -102,7 +99,6 @@ impl Claim {
         let is_clean = server.usage.leftover == Leftover::None;
         let is_ready = server.is_as(&self.wanted, self.guarded);
         match self.owns(server) {
-            _ if self.statement.is_some_and(|id| !server.prepared.is_known(id)) => 6,
             true if is_ready && !is_clean => 0,
             _ if is_ready && is_clean => 1,
             true => 2,

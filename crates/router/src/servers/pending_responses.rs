@@ -15,6 +15,8 @@ enum PendingResponse {
     Unnamed,
     /// ParseComplete of a statement that the router prepared anew.
     Injected(Option<StatementId>),
+    /// The router's own description of a statement, which immediately follows its ParseComplete.
+    Description(StatementId),
     /// ParseComplete or CloseComplete of a statement that is there for one answer only.
     Answer,
     /// ParseComplete of a statement that stands for the client's, which the server has.
@@ -93,6 +95,8 @@ pub(crate) struct PendingResponses {
     marking: bool,
     /// The server takes CopyData and ignores Sync, up to the next CopyDone or CopyFail.
     copying: bool,
+    /// The rest of the client's request waits for the responses so far.
+    holds_client: bool,
 }
 
 impl PendingResponses {
@@ -108,6 +112,32 @@ impl PendingResponses {
     pub(crate) fn injected(&mut self, id: Option<StatementId>) {
         self.due.push_back(PendingResponse::Injected(id));
         self.unnamed += usize::from(id.is_none());
+    }
+
+    pub(crate) fn description(&mut self, id: StatementId) {
+        self.due.push_back(PendingResponse::Description(id));
+    }
+
+    /// The statement that the server is describing for the router.
+    pub(crate) fn describing(&self) -> Option<StatementId> {
+        if let Some(PendingResponse::Description(id)) = self.due.front() { Some(*id) } else { None }
+    }
+
+    pub(crate) fn described(&mut self) {
+        self.due.pop_front();
+    }
+
+    pub(crate) fn hold_client(&mut self) {
+        self.holds_client = true;
+    }
+
+    pub(crate) fn holds_client(&self) -> bool {
+        self.holds_client
+    }
+
+    /// Whether the wait of the client's request has just ended.
+    pub(crate) fn releases_client(&mut self) -> bool {
+        self.holds_client && self.is_drained() && std::mem::take(&mut self.holds_client)
     }
 
     pub(crate) fn answer(&mut self) {
@@ -306,6 +336,7 @@ impl PendingResponses {
             }
             // Not asked for: the server's own affair.
             PendingResponse::CopyEnd
+            | PendingResponse::Description(_)
             | PendingResponse::Sync
             | PendingResponse::Query
             | PendingResponse::HiddenSync
@@ -336,6 +367,7 @@ impl PendingResponses {
                 PendingResponse::Parse(_)
                 | PendingResponse::Unnamed
                 | PendingResponse::Injected(_)
+                | PendingResponse::Description(_)
                 | PendingResponse::Answer
                 | PendingResponse::Faked
                 | PendingResponse::Plain
@@ -391,7 +423,9 @@ impl PendingResponses {
                     lost(SkippedMessage::Statement(id))
                 }
                 PendingResponse::Answer | PendingResponse::Plain | PendingResponse::Fence => {}
-                PendingResponse::Marker | PendingResponse::CopyEnd => {}
+                PendingResponse::Marker
+                | PendingResponse::CopyEnd
+                | PendingResponse::Description(_) => {}
             }
         }
         true

@@ -77,12 +77,18 @@ impl PreparedStatements {
         if self.count <= max.max(1) {
             return None;
         }
-        let will_be = self.known.iter_mut().filter(|(_, known)| known.will_be);
-        let (id, known) = will_be.min_by_key(|(_, known)| known.used)?;
+        let will_be = self.known.iter().filter(|(_, known)| known.will_be);
+        let id = *will_be.min_by_key(|(_, known)| known.used)?.0;
+        self.close(id, request);
+        Some(id)
+    }
+
+    /// A request closes a statement.
+    pub(crate) fn close(&mut self, id: StatementId, request: u64) {
+        let Some(known) = self.known.get_mut(&id) else { return };
+        self.count -= usize::from(known.will_be);
         (known.will_be, known.request) = (false, request);
         known.due += 1;
-        self.count -= 1;
-        Some(*id)
     }
 
     /// A message is answered: the statement is there now, or is not.

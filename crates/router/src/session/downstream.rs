@@ -17,7 +17,7 @@ use super::sequence_values::SequenceValues;
 use super::settings::ClientSettings;
 use super::shards::{self, ShardState};
 use super::split::SplitRouting;
-use super::statements::SessionStatements;
+use super::statements::{SessionStatements, revalidation};
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
@@ -99,6 +99,7 @@ impl ResponseForwarder<'_> {
                 || server.expected.is_prelude()
                 || self.commit.wrapper.is_ending();
             let is_awaited = is_own && self.shards.awaits_plan()
+                || server.expected.describing().is_some()
                 || server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding);
             if !is_awaited && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
                 let here = whole.min(data.len() - at);
@@ -153,6 +154,7 @@ impl ResponseForwarder<'_> {
     fn process(&mut self, server: &mut Connection, tag: u8, body: &[u8]) -> Action {
         self.commit.scope.written.note_response(tag, body);
         if self.answers_trailing_call(server, tag, body)
+            || self.statements.takes_description(self.context, server, tag, body)
             || tag == backend::NOTICE_RESPONSE && self.commit.warnings.take_confirmed()
             || server.expected.is_prelude() && answers_prelude(server, tag, body)
             || self.answers_marker(server, tag, body)
@@ -443,6 +445,7 @@ impl ResponseForwarder<'_> {
         self.commit.note_error(hidden);
         if let Some(error) = self
             .deadlock(server, body)
+            .or_else(|| revalidation::error_for(body))
             .or_else(|| self.commit.explain(self.context, self.shards, server, body))
         {
             return Action::Replace(error);
@@ -515,7 +518,7 @@ impl ResponseForwarder<'_> {
             self.shards.end_transaction(self.context);
         }
         self.shards.reset_message();
-        self.statements.preamble.responded();
+        self.statements.preamble.responded(is_idle);
         self.completion.maintenance.responded(self.context, server.node(), status);
         self.commit.requests.responded(&self.context.worker.markers, &mut self.client.unsent);
         add(&self.context.account.counters.cycles, 1);

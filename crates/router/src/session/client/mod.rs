@@ -122,6 +122,10 @@ impl ClientStream {
         let mut scratch = context.worker.scratch.borrow_mut();
         let Some(read) = self.poll_read(context, cx, &mut scratch)? else { return Ok(false) };
         self.inbox.push(&scratch[..read]);
+        if !self.pacing.is_on_reader() {
+            // A retry would replace this input.
+            self.retry.forbid();
+        }
         Ok(true)
     }
 
@@ -163,6 +167,7 @@ impl ClientStream {
     pub(super) fn holds_back(&self, commit: &CommitState, server: &Connection) -> bool {
         self.pacing.holds_back(server)
             || commit.scope.is_probing()
+            || server.expected.holds_client()
             || commit.wrapper.must_resubmit()
             || server.trailing_call.is_some()
     }

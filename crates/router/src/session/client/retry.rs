@@ -10,6 +10,7 @@ use crate::servers::connection::Connection;
 use crate::session::commit::CommitState;
 use crate::session::context::SessionContext;
 use crate::session::split::SplitRouting;
+use crate::wire::messages::HEADER_BYTES;
 use crate::wire::request::messages_of;
 
 /// The longest request of the read endpoint that is kept for this, in bytes.
@@ -25,6 +26,8 @@ pub(crate) struct RetryBuffer {
     /// Whether `bytes` is the client's entire input, and no response has been forwarded.
     possible: bool,
     repeats: u32,
+    /// The buffered input is the rest of this request.
+    is_continued: bool,
 }
 
 impl RetryBuffer {
@@ -75,6 +78,12 @@ impl RetryBuffer {
 }
 
 impl ClientStream {
+    /// Continues a request of which a part has been sent.
+    pub(crate) fn continue_request(&mut self) {
+        self.inbox.set_fresh(true);
+        self.retry.is_continued = true;
+    }
+
     /// Keeps a request that may have to run again: its `first` bytes, or else `more` of them.
     pub(crate) fn keep_for_retry(
         &mut self,
@@ -85,7 +94,9 @@ impl ClientStream {
         first: Option<&[u8]>,
         more: &[u8],
     ) {
-        match (first, context.route().to) {
+        let is_continued =
+            std::mem::take(&mut self.retry.is_continued) && self.inbox.is_batch_open();
+        match (first.filter(|_| !is_continued), context.route().to) {
             _ if commit.scope.has_split_request() => self.retry.forbid(),
             (Some(data), Endpoint::Read) if server.status == b'I' => {
                 let bytes_max = match self.pacing.is_guess() {
@@ -144,6 +155,8 @@ impl ClientStream {
         self.retry.possible = false;
         self.retry.repeats += 1;
         let behind = match self.pacing.is_on_reader() {
+            // The input starts with the rest of the request.
+            true if self.inbox.is_batch_open() => after_sync(&self.inbox).to_vec(),
             true => self.inbox.take(),
             // The retry buffer already contains this input.
             false => Vec::new(),
@@ -152,6 +165,12 @@ impl ClientStream {
         self.pacing = Pacing::default();
         true
     }
+}
+
+fn after_sync(bytes: &[u8]) -> &[u8] {
+    let before = messages_of(bytes).take_while(|(tag, _)| *tag != b'S');
+    let length: usize = before.map(|(_, body)| HEADER_BYTES + body.len()).sum();
+    bytes.get(length + HEADER_BYTES..).unwrap_or_default()
 }
 
 /// Whether the bytes are exactly one request that contains a Parse.

@@ -23,7 +23,7 @@ use crate::servers::session_state;
 use crate::servers::traffic::Flow;
 use crate::session::commit::scope::ScopeState;
 use crate::session::routing::{prepared_transaction, router_settings};
-use crate::wire::messages::{Failure, second_text};
+use crate::wire::messages::Failure;
 
 /// The pool for a transaction, and an idle connection that still has to be configured.
 type Source = (Rc<Pool>, Option<Box<Connection>>);
@@ -55,18 +55,13 @@ impl Session {
     pub(super) async fn check_out_routed(&mut self) -> Result<Checkout, Failure> {
         let Some(pool) = self.pool_now() else { return self.check_out(None).await };
         self.sequences.prefer_own(&pool);
-        match self.take_idle(&pool) {
-            Some(server) if self.is_configured(&server) => Ok(self.begin_checkout(server, pool)),
+        let claim = self.claim();
+        match pool.take(&claim) {
+            Some(server) if self.is_configured(&claim, &server) => {
+                Ok(self.begin_checkout(server, pool))
+            }
             idle => self.check_out(Some((pool, idle))).await,
         }
-    }
-
-    fn take_idle(&self, pool: &Pool) -> Option<Box<Connection>> {
-        let bind = self.client.inbox.strip_prefix(b"B").and_then(|rest| rest.get(4..));
-        let statement = bind.and_then(|body| self.statements.named.get(second_text(body)?));
-        let outdated =
-            statement.filter(|it| it.schema_version != self.context.worker.schema.relations());
-        pool.take(&Claim { statement: outdated.map(|it| it.id), ..self.claim() })
     }
 
     fn claim(&self) -> Claim {
@@ -83,9 +78,9 @@ impl Session {
     }
 
     /// Whether the session can use a connection as it is.
-    fn is_configured(&self, server: &Connection) -> bool {
-        server.is_as(self.settings.wanted(), self.context.route().guarded)
-            && !self.claim().needs_reset(server)
+    fn is_configured(&self, claim: &Claim, server: &Connection) -> bool {
+        server.is_as(&claim.wanted, claim.guarded)
+            && !claim.needs_reset(server)
             && !self.sequences.must_discard(&self.context, &self.settings, server)
     }
 
@@ -121,7 +116,7 @@ impl Session {
         match self.idle_or_next(&pool, idle).await {
             Ok(server) if self.may_serve(endpoint, server.node()) => {
                 self.waited(since);
-                if self.is_configured(&server) {
+                if self.is_configured(&self.claim(), &server) {
                     return Ok(Some(self.begin_checkout(server, pool)));
                 }
                 // Releasing the connection would cost the session its place in the queue.
@@ -184,6 +179,7 @@ impl Session {
         self.routing.stay_at(&self.context, server.node());
         self.split.note_node(server.node());
         self.settings.custom.assign();
+        self.statements.revalidation.awaited = None;
         self.settings.effects.expire_validation();
         self.commit.scope = ScopeState::of(&server);
         *self.context.entry.current.borrow_mut() = Some(server.cancel.clone());
@@ -241,7 +237,7 @@ impl Session {
         let routes = &self.context.worker.routes;
         let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
             let pool = self.context.account.pool(&self.context.worker.servers, &address);
-            let server = self.idle_or_next(&pool, self.take_idle(&pool)).await?;
+            let server = self.idle_or_next(&pool, pool.take(&self.claim())).await?;
             if !self.may_serve(endpoint, address.node) {
                 pool.give_back(server);
                 let (address, why) =
@@ -272,7 +268,7 @@ impl Session {
         pool: &Rc<Pool>,
     ) -> Result<Box<Connection>, CheckoutError> {
         let claim = self.claim();
-        if self.is_configured(&server) {
+        if self.is_configured(&claim, &server) {
             return Ok(server);
         }
         let interner = &self.context.worker.servers.settings;

@@ -60,6 +60,9 @@ impl Session {
             if self.commit.scope.finishes_probe(server) {
                 self.client.inbox.set_fresh(true);
             }
+            if server.expected.releases_client() {
+                self.client.continue_request();
+            }
             if self.commit.leaves_open(&self.context, server) {
                 return Poll::Ready(StopReason::LeftOpen);
             }

@@ -62,7 +62,6 @@ impl ClientSettings {
             baseline,
             wanted,
             guarded,
-            statement: None,
             routines_version: context.worker.schema.routines(),
         }
     }

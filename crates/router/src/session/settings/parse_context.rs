@@ -6,6 +6,7 @@ use std::rc::Rc;
 use synapsedb_pg::sql::parse_settings::{self, Change};
 use synapsedb_pg::sql::traits::Flags;
 
+use crate::servers::account::Account;
 use crate::servers::connection::Connection;
 use crate::servers::settings::Settings;
 use crate::session::statements::named::ClientStatements;
@@ -119,6 +120,16 @@ impl ParseState {
         }
     }
 
+    /// Whether a statement was prepared in the current context.
+    pub(crate) fn is_current(&self, statement: &Statement, server: &Connection) -> bool {
+        match (self.current(), &statement.meaning) {
+            (Some(now), Some(then)) => Rc::ptr_eq(now, then),
+            // It keeps its meaning on a server that has it.
+            (None, _) => server.prepared.is_known(statement.id),
+            (Some(_), None) => false,
+        }
+    }
+
     /// Resolves `name` in the current context. A statement that was prepared with other settings is a different
     /// statement on the server.
     pub(crate) fn resolve(
@@ -128,18 +139,13 @@ impl ParseState {
         name: &[u8],
         statement: Rc<Statement>,
         server: &Connection,
+        account: &Rc<Account>,
     ) -> Rc<Statement> {
-        let now = self.current();
-        let is_same = match (now, &statement.meaning) {
-            (Some(now), Some(then)) => Rc::ptr_eq(now, then),
-            // On the server where it is there it means what it did.
-            (None, _) => server.prepared.is_known(statement.id),
-            (Some(_), None) => false,
-        };
-        if is_same || statement.own.is_some() {
+        if self.is_current(&statement, server) || statement.own.is_some() {
             return statement;
         }
-        let meant = statements.again(&statement, now);
+        let typed = statement.typed_body(account);
+        let meant = statements.again(&statement, typed.as_deref(), self.current());
         prepared.stands_for(name, Rc::clone(&meant));
         meant
     }

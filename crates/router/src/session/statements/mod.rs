@@ -1,9 +1,12 @@
 //! A session's prepared statements, and the hidden statements that precede a client's statement.
 
+mod inherited_plans;
 pub(super) mod named;
 mod preamble;
 mod prepare;
+pub(super) mod revalidation;
 pub(crate) mod shared;
+mod signature;
 mod statement_names;
 mod unnamed;
 
@@ -18,6 +21,7 @@ use crate::servers::pending_responses::StatementId;
 use crate::wire::messages::{second_text, split_text};
 use named::ClientStatements;
 use preamble::PreambleState;
+use revalidation::Revalidation;
 use shared::NAME_PREFIX;
 use unnamed::UnnamedStatement;
 
@@ -26,12 +30,13 @@ pub(crate) struct SessionStatements {
     pub(super) named: ClientStatements,
     pub(super) unnamed: UnnamedStatement,
     pub(super) preamble: PreambleState,
+    pub(super) revalidation: Revalidation,
 }
 
 impl SessionStatements {
     pub(super) fn new(pid: u32) -> Self {
-        let (named, preamble) = Default::default();
-        Self { named, unnamed: UnnamedStatement::of(pid), preamble }
+        let (named, preamble, revalidation) = Default::default();
+        Self { named, unnamed: UnnamedStatement::of(pid), preamble, revalidation }
     }
 
     /// The text and the traits of a prepared statement.

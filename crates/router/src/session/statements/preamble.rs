@@ -11,19 +11,18 @@ use synapsedb_cluster::maintenance_service::MaintenanceContext;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::maintenance::{self, Maintenance};
+use synapsedb_pg::sql::schema_lock;
 use synapsedb_pg::sql::traits::Flags;
-use synapsedb_pg::sql::{schema_lock, session_scope};
 
+use super::inherited_plans::DISCARD_PLANS;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::commit::endpoint_marker::Plan;
-use crate::session::settings::leftover;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{error_field, put_message, second_text, with_error_field};
 
 const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
-const DISCARD_PLANS: &str = "discard plans";
 
 /// The preamble of the current Query.
 #[derive(Default)]
@@ -33,9 +32,11 @@ pub(crate) struct PreambleState {
     /// It was sent, and no Sync follows it.
     lacks_sync: bool,
     /// The router has put DISCARD PLANS inside the Query, and must hide its tag.
-    is_inline: bool,
+    pub(super) is_inline: bool,
     /// That command has run, so the position of an error includes its length.
     is_shifted: bool,
+    /// The transaction has a snapshot, and may have deferred triggers.
+    pub(super) may_have_triggers: bool,
 }
 
 #[derive(Default)]
@@ -62,7 +63,8 @@ impl PreambleState {
     }
 
     /// The Query has ended.
-    pub(crate) fn responded(&mut self) {
+    pub(crate) fn responded(&mut self, is_idle: bool) {
+        self.may_have_triggers &= !is_idle;
         (self.lacks_sync, self.is_inline, self.is_shifted) = (false, false, false);
     }
 
@@ -88,7 +90,9 @@ impl Forwarder<'_, '_> {
     /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
     pub(crate) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
         let mut preamble = self.preamble_of(text, seen);
-        self.discard_inherited_plans(&mut preamble, text, seen);
+        if self.discards_plans(text, seen) {
+            preamble.get_or_insert_default().statements.push(DISCARD_PLANS.to_owned());
+        }
         if self.shards.preamble_shares_transaction().is_some() {
             preamble.get_or_insert_default();
         }
@@ -136,8 +140,8 @@ impl Forwarder<'_, '_> {
         };
         let shares_transaction = self.shards.preamble_shares_transaction();
         let mut preamble = self.preamble_of(text, traits);
-        if tag == b'B' {
-            self.discard_inherited_plans(&mut preamble, text, traits);
+        if tag == b'B' && self.discards_plans(text, traits) {
+            preamble.get_or_insert_default().statements.push(DISCARD_PLANS.to_owned());
         }
         let preamble = preamble.or_else(|| shares_transaction.map(|_| Preamble::default()))?;
         let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
@@ -198,53 +202,6 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// A cached plan contains values that were computed under the settings of its first execution. Returns the
-    /// offset of the first statement that could use such a plan of another client.
-    fn first_use_of_inherited_plans(&self, text: &[u8], traits: Flags) -> Option<usize> {
-        let (usage, statement) = (&self.server.usage, self.settings.effects.current());
-        let is_affected = usage.has_inherited_plans
-            && (usage.has_changed_settings || leftover::affects_plans(traits, statement))
-            && usage.discarding_request != Some(self.server.expected.request())
-            && !self.commit.wrapper.is_ending();
-        is_affected.then(|| session_scope::first_use_of_plans(text))?
-    }
-
-    fn discard_inherited_plans(&self, preamble: &mut Option<Preamble>, text: &[u8], traits: Flags) {
-        if self.first_use_of_inherited_plans(text, traits).is_some() {
-            let statements = &mut preamble.get_or_insert_default().statements;
-            statements
-                .extend((!self.statements.preamble.is_inline).then(|| DISCARD_PLANS.to_owned()));
-        }
-    }
-
-    /// Discards inherited plans before a message that is too long to be examined. Returns false if it must wait.
-    pub(crate) fn discard_before_unexamined(&mut self, tag: u8, head: &[u8]) -> bool {
-        if !self.server.usage.has_inherited_plans {
-            return true;
-        }
-        if tag == b'P' || self.client.inbox.is_batch_open() {
-            self.run_once(DISCARD_PLANS);
-        } else if self.is_busy() {
-            return false;
-        } else if self.server.status == b'I'
-            || self.server.status == b'T' && !precedes_snapshot(head)
-        {
-            self.prelude(DISCARD_PLANS);
-        }
-        true
-    }
-
-    /// Puts DISCARD PLANS inside a query string whose first statements nothing may precede.
-    pub(crate) fn with_inline_discard(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
-        let at = self.first_use_of_inherited_plans(text, traits).filter(|at| *at > 0)?;
-        let (setup, rest) = text.split_at(at);
-        let must_be_first = self.server.status == b'E' || precedes_snapshot(setup);
-        (must_be_first && !self.is_busy()).then(|| {
-            self.statements.preamble.is_inline = true;
-            [setup, DISCARD_PLANS.as_bytes(), b";", rest].concat()
-        })
-    }
-
     /// What must precede a query string with these traits.
     fn preamble_of(&self, text: &[u8], traits: Flags) -> Option<Preamble> {
         if !traits.has(Flags::CREATES.with(Flags::MAINTAINS)) {
@@ -276,9 +233,4 @@ impl Forwarder<'_, '_> {
             sets_characteristics: schema_lock::sets_characteristics(text),
         })
     }
-}
-
-/// Whether SQL has a command before which its transaction must not take a snapshot.
-fn precedes_snapshot(text: &[u8]) -> bool {
-    schema_lock::sets_characteristics(text) || session_scope::has_lock_command(text)
 }

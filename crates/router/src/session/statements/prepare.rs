@@ -40,8 +40,9 @@ impl Forwarder<'_, '_> {
             // The server reports an error if PREPARE has used the name.
             self.try_out(name, &[b"\0\0\0\0"], PendingResponses::answer);
         }
-        if self.prepare(&statement) {
+        if self.prepare_with(&statement, || None) {
             self.server.expected.parse(statement.id);
+            self.request_signature(&statement);
         } else {
             // The server has it. In a transaction that has failed it refuses all but those that end that state.
             let text = statements::text(rest).trim_ascii_start();
@@ -75,6 +76,14 @@ impl Forwarder<'_, '_> {
         }
     }
 
+    /// Like [`ensure`](Self::ensure) for a statement of the client.
+    pub(crate) fn ensure_named(&mut self, statement: &Statement) {
+        if self.prepare(statement) {
+            self.server.expected.injected(Some(statement.id));
+            self.request_signature(statement);
+        }
+    }
+
     /// Like [`ensure`](Self::ensure) before a Query, which must run even if the Parse fails.
     pub(crate) fn ensure_for_query(&mut self, statement: &Rc<Statement>) {
         if self.prepare(statement) {
@@ -102,9 +111,19 @@ impl Forwarder<'_, '_> {
         self.server.expected.injected(None);
     }
 
+    /// Prepares a statement again, with the parameter types that the server inferred the first time.
+    pub(super) fn prepare(&mut self, statement: &Statement) -> bool {
+        let account = &self.context.account;
+        self.prepare_with(statement, || statement.typed_body(account))
+    }
+
     /// Puts a Parse out in front of the message at hand, unless the server has the statement, and a Close of what has
     /// to make room for it. Whether it did.
-    fn prepare(&mut self, statement: &Rc<Statement>) -> bool {
+    fn prepare_with(
+        &mut self,
+        statement: &Statement,
+        typed: impl FnOnce() -> Option<Vec<u8>>,
+    ) -> bool {
         let request = self.server.expected.request();
         let need = self.server.prepared.need(statement.id, request);
         if need == PrepareAction::Nothing {
@@ -122,7 +141,11 @@ impl Forwarder<'_, '_> {
             self.server.expected.evicted(evicted);
         }
         add(&self.context.account.counters.server_parses, 1);
-        put_message(out, b'P', &[&statement.name, b"\0", &statement.body]);
+        put_message(
+            out,
+            b'P',
+            &[&statement.name, b"\0", typed().as_deref().unwrap_or(&statement.body)],
+        );
         true
     }
 }

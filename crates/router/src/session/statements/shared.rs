@@ -10,7 +10,9 @@ use std::sync::Arc;
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
+use super::signature::Signature;
 use crate::route::schema_version::SchemaVersion;
+use crate::servers::account::Account;
 use crate::servers::pending_responses::StatementId;
 use crate::servers::settings::Settings;
 use crate::session::split::classify::Classification;
@@ -39,7 +41,9 @@ pub(crate) struct Statement {
     /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
     pub(crate) stale: Cell<bool>,
     /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
-    pub(crate) schema_version: u64,
+    schema_version: u64,
+    /// Its types when it was first prepared, which depend on the database and the role.
+    signatures: RefCell<Vec<(Weak<Account>, Rc<Signature>)>>,
 }
 
 /// The properties of a new statement.
@@ -71,6 +75,28 @@ pub(crate) struct Statements {
 
 /// With fewer statements or meanings known, those that nobody holds are left.
 const SWEEP_MIN: usize = 256;
+
+impl Statement {
+    pub(super) fn signature(&self, account: &Rc<Account>) -> Option<Rc<Signature>> {
+        let signatures = self.signatures.borrow();
+        let found = signatures.iter().find(|(it, _)| it.as_ptr() == Rc::as_ptr(account));
+        found.map(|(_, signature)| Rc::clone(signature))
+    }
+
+    /// Its Parse body with the parameter types that the server inferred the first time.
+    pub(crate) fn typed_body(&self, account: &Rc<Account>) -> Option<Vec<u8>> {
+        self.signature(account)?.with_parameter_types(&self.body)
+    }
+
+    /// Records a signature, unless one is known.
+    pub(super) fn note_signature(&self, account: &Rc<Account>, signature: &Rc<Signature>) {
+        if self.signature(account).is_none() {
+            let mut signatures = self.signatures.borrow_mut();
+            signatures.retain(|(account, _)| account.strong_count() > 0);
+            signatures.push((Rc::downgrade(account), Rc::clone(signature)));
+        }
+    }
+}
 
 impl Statements {
     pub(crate) fn new(schema: Arc<SchemaVersion>) -> Self {
@@ -119,12 +145,14 @@ impl Statements {
     pub(crate) fn again(
         &self,
         statement: &Statement,
+        typed_body: Option<&[u8]>,
         meaning: Option<&Rc<ParseContext>>,
     ) -> Rc<Statement> {
         let facts = || StatementInfo { traits: statement.traits, ..StatementInfo::default() };
+        let body = typed_body.unwrap_or(&statement.said);
         match meaning {
-            Some(meaning) => self.intern(meaning, &statement.said, facts),
-            None => self.of_one(&statement.said, facts()),
+            Some(meaning) => self.intern(meaning, body, facts),
+            None => self.of_one(body, facts()),
         }
     }
 
@@ -148,6 +176,7 @@ impl Statements {
             traits,
             classification: RefCell::default(),
             stale: Cell::new(false),
+            signatures: RefCell::default(),
             schema_version: self.schema.relations(),
         })
     }
@@ -217,8 +246,8 @@ mod tests {
         assert!(Rc::ptr_eq(&rome, &statements.meaning(zone("Rome"))));
         let first = statements.intern(&rome, b"now", StatementInfo::default);
         assert_ne!(statements.intern(&tokyo, b"now", StatementInfo::default).id, first.id);
-        assert_eq!(statements.again(&first, Some(&rome)).id, first.id);
-        let own = statements.again(&first, None);
+        assert_eq!(statements.again(&first, None, Some(&rome)).id, first.id);
+        let own = statements.again(&first, None, None);
         assert!(own.id != first.id && own.meaning.is_none());
         assert_eq!(statements.intern(&rome, b"now", StatementInfo::default).id, first.id);
     }

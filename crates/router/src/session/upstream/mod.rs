@@ -2,29 +2,25 @@
 //! connection lacks, and records the responses and session state that each message will cause.
 
 mod dumps;
+mod extended;
 mod hidden;
 mod signals;
 
-use std::rc::Rc;
-
-use bytes::BufMut as _;
 use synapsedb_pg::sql::effects::{Effect, Effects};
-use synapsedb_pg::sql::prepared_names::Command;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::ClientStream;
 use super::commit::CommitState;
-use super::commit::endpoint_marker::{Plan, prepared_shape, unknown_shape};
+use super::commit::endpoint_marker::Plan;
 use super::completion::Completion;
 use super::context::SessionContext;
 use super::listen;
 use super::moves::MoveState;
-use super::routing::{Routing, router_settings};
+use super::routing::Routing;
 use super::sequence_values::SequenceValues;
 use super::settings::{ClientSettings, leftover};
 use super::shards::ShardState;
 use super::split::{self, SplitRouting};
-use super::statements::shared::{NAME_PREFIX, Statement};
 use super::statements::{self, SessionStatements};
 use super::stop_reason::StopReason;
 use crate::config::Endpoint;
@@ -32,13 +28,11 @@ use crate::metrics::EndedBy;
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::servers::isolation::Leftover;
-use crate::wire::messages::{Failure, HEADER_BYTES, header, put_message, split_text, violation};
+use crate::wire::messages::{Failure, HEADER_BYTES, header, split_text, violation};
 use crate::wire::splice::Splice;
 
 /// The names in front of a Bind's values must end within this.
 pub(super) const NAMES_BYTES_MAX: usize = 8 * 1024;
-/// The longest COPY FORMAT, Describe or Close message.
-const SHORT_BYTES_MAX: usize = 16 * 1024;
 /// A statement that never exists. Closing it only produces a CloseComplete.
 pub(super) const NOBODY: &[u8] = b"__synapsedb_nobody";
 
@@ -212,6 +206,7 @@ impl<'a> Forwarder<'a, '_> {
             .or_else(|| self.follow_batch_slots(tag))
             .or_else(|| self.route_message(tag, length))
             .or_else(|| self.wait_for_database(tag, length))
+            .or_else(|| self.revalidate(tag, length))
             .or_else(|| self.reach_shards(tag, length))
             .or_else(|| self.precede_message(tag, length))
         {
@@ -417,6 +412,7 @@ impl<'a> Forwarder<'a, '_> {
     /// Records the execution of a query string. Returns the string to execute instead, if any.
     fn note_statement(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         self.note_effects(text);
+        self.note_deferred_triggers(text, traits);
         // In the other cases, `lock_requests` and `placement` keep the history.
         if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {
             self.moves.history.note(text, traits);
@@ -438,185 +434,6 @@ impl<'a> Forwarder<'a, '_> {
         self.with_own_view(rewritten.as_deref().unwrap_or(text), traits).or(rewritten)
     }
 
-    /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
-    fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
-        let bind = self.received(self.at, length);
-        self.settings.custom.guess_names(bind, self.settings.effects.current());
-        let text = statements::text(parse);
-        if traits.has(Flags::SETS_UNNAMED) {
-            self.settings.custom.note_bound_names(text, traits, parse, bind);
-        }
-        let mut rewritten = self.note_statement(text, traits);
-        let current = rewritten.as_deref().unwrap_or(text);
-        let references = self.references(current, traits);
-        if !references.is_empty() {
-            rewritten = Some(self.with_server_names(current, &references));
-        }
-        Some([&rewritten?, &parse[text.len()..]].concat())
-    }
-
-    fn parse(&mut self, length: usize) -> Result<Step, Failure> {
-        self.client.inbox.set_batch_open(true);
-        if length > self.context.worker.query_bytes_max() {
-            return self.parse_long(length);
-        }
-        let Some(body) = self.body(length) else { return Ok(Step::More) };
-        let Some((name, rest)) = split_text(body) else {
-            // The server reports the malformed message.
-            self.server.expected.parse_unnamed();
-            return Ok(self.pass(length));
-        };
-        let text = split_text(rest).map_or(rest, |(text, _)| text);
-        add(&self.context.account.counters.parses, 1);
-        if name.is_empty() {
-            let worker = &self.context.worker;
-            let seen = self.statements.unnamed.parse(rest, || worker.traits(text));
-            self.note_text(text, seen);
-            if seen.has(Flags::OWN) && self.parse_own_unnamed(text, length) {
-                return Ok(Step::Next);
-            }
-            self.server.takes_unnamed(self.statements.unnamed.number());
-            self.server.expected.parse_unnamed();
-            return Ok(self.pass(length));
-        }
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
-        }
-        let statement =
-            self.settings
-                .parse_state
-                .statement(&self.context.worker.statements, rest, || router_settings::facts(text));
-        self.note_text(text, statement.traits);
-        let whole = HEADER_BYTES + length;
-        self.splice.drop(self.at, self.at + whole);
-        self.at += whole;
-        self.give_name(name, rest, statement);
-        Ok(Step::Next)
-    }
-
-    /// A statement whose text is too long to be kept: it exists on this server connection only, which the client
-    /// keeps from now on.
-    fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
-        if self.client.pacing.is_on_reader() {
-            // It would keep the session on a reader.
-            let max = self.context.worker.query_bytes_max();
-            let text = format!(
-                "Parse message of {length} bytes exceeds router.query_bytes_max ({max}) on a reader"
-            );
-            return Err(violation(text));
-        }
-        let Some(first) = self.received(self.at, length).first() else { return Ok(Step::More) };
-        if *first != 0 {
-            // The statement has the client's own name on the server.
-            self.settings.custom.note_unlisted();
-        }
-        self.too_long();
-        self.discard_before_unexamined(b'P', b"");
-        self.search_unexamined(length);
-        self.statements.unnamed.clear();
-        self.server.unnamed = None;
-        self.context.pin("a prepared statement longer than router.query_bytes_max");
-        self.server.expected.plain();
-        Ok(self.pass(length))
-    }
-
-    fn bind(&mut self, length: usize) -> Result<Step, Failure> {
-        self.client.inbox.set_batch_open(true);
-        let begin = self.at + HEADER_BYTES;
-        let there = &self.data[begin..self.data.len().min(begin + length.min(NAMES_BYTES_MAX))];
-        let names = split_text(there)
-            .and_then(|(portal, rest)| split_text(rest).map(|(name, rest)| (portal, name, rest)));
-        let Some((portal, name, rest)) = names else {
-            if there.len() < length.min(NAMES_BYTES_MAX) {
-                return Ok(Step::More);
-            }
-            if length > NAMES_BYTES_MAX {
-                let text = format!("names in Bind message exceed {NAMES_BYTES_MAX} bytes");
-                return Err(violation(text));
-            }
-            // The server reports the malformed message.
-            return Ok(self.pass(length));
-        };
-        if name.is_empty() {
-            return Ok(self.bind_unnamed(portal, length, there.len() - rest.len()));
-        }
-        self.bind_named(portal, name, length, there.len() - rest.len())
-    }
-
-    /// Binds a named statement; the values start at this offset in the message's body.
-    fn bind_named(
-        &mut self,
-        portal: &[u8],
-        name: &[u8],
-        length: usize,
-        values: usize,
-    ) -> Result<Step, Failure> {
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
-        }
-        let Some(statement) = self.statements.named.get(name).cloned() else {
-            if !self.mark_bind(portal, Flags::CALLS, unknown_shape()) {
-                return Ok(self.wait());
-            }
-            self.refuse_our_names(name)?;
-            return Ok(self.pass(length));
-        };
-        let shape = prepared_shape(statement.traits, || statements::text(&statement.body));
-        if !self.mark_bind(portal, statement.traits, shape) {
-            return Ok(self.wait());
-        }
-        let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
-        self.client.pacing.note_deallocation(drops);
-        let seen = self.note_use(statements::text(&statement.body), statement.traits);
-        let own = statement
-            .own
-            .as_ref()
-            .and_then(|own| self.routing.own_sql(self.context, self.split, own, self.server));
-        let text = || statements::text(&statement.body);
-        let refusal = || split::refusal(self.client, text, self.settings.effects.current());
-        if let Some(sql) = own.or_else(refusal) {
-            self.bind_own(portal, &sql, length, values);
-            return Ok(Step::Next);
-        }
-        if let Some(parse) = self.note_prepared(&statement.body, statement.traits, length) {
-            self.bind_other(portal, &parse, length, values);
-            return Ok(Step::Next);
-        }
-        let statement = self.resolve(name, statement);
-        self.ensure(&statement);
-        self.settings.parse_state.note_change(
-            &self.context.worker.statements,
-            statements::text(&statement.body),
-            seen,
-        );
-        let begin = self.at + HEADER_BYTES;
-        let new_length = length - name.len() + statement.name.len();
-        self.splice.drop(self.at, begin + values);
-        let out = self.splice.output();
-        out.put_u8(b'B');
-        out.put_u32((new_length + 4) as u32);
-        out.put_slice(portal);
-        out.put_u8(0);
-        out.put_slice(&statement.name);
-        out.put_u8(0);
-        self.at = begin + values;
-        self.client.inbox.set_passing(length - values);
-        self.statements.named.note_used(statement);
-        Ok(Step::Next)
-    }
-
-    /// Resolves a statement name in the current parse context.
-    pub(super) fn resolve(&mut self, name: &[u8], statement: Rc<Statement>) -> Rc<Statement> {
-        let shared = &self.context.worker.statements;
-        self.settings.parse_state.resolve(
-            shared,
-            &mut self.statements.named,
-            name,
-            statement,
-            self.server,
-        )
-    }
-
     /// Records the execution of a prepared statement. Returns its traits, including those of the functions it calls.
     pub(super) fn note_use(&mut self, text: &[u8], traits: Flags) -> Flags {
         self.commit.note_statement(text, traits);
@@ -636,140 +453,6 @@ impl<'a> Forwarder<'a, '_> {
         self.settings.add_traits(seen);
         self.completion.flow.note_statement(seen);
         seen
-    }
-
-    /// Records the execution of the unnamed statement.
-    fn note_use_of_unnamed(&mut self, traits: Flags) {
-        self.settings.add_traits(traits);
-        self.completion.flow.note_statement(traits);
-        let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
-        if sets || !self.settings.effects.current().indirect_traits().is_empty() {
-            let text = self.statements.unnamed.text().to_vec();
-            let seen = self.note_use(&text, traits);
-            self.settings.parse_state.note_change(&self.context.worker.statements, &text, seen);
-        }
-    }
-
-    /// Binds the unnamed statement; the names take the first `names` bytes of the body.
-    fn bind_unnamed(&mut self, portal: &[u8], length: usize, names: usize) -> Step {
-        let traits = self.statements.unnamed.traits();
-        let (known, shape) = match self.statements.unnamed.body().is_empty() {
-            // The text of a very long statement is not kept.
-            true => (Flags::CALLS, unknown_shape()),
-            false => (traits, prepared_shape(traits, || self.statements.unnamed.text())),
-        };
-        if !self.mark_bind(portal, known, shape) {
-            return self.wait();
-        }
-        let drops = statements::may_drop(traits, || self.statements.unnamed.text());
-        self.client.pacing.note_deallocation(drops);
-        // It may have been parsed in an earlier transaction.
-        self.note_use_of_unnamed(traits);
-        let own = self.statements.unnamed.own().cloned();
-        let own =
-            own.and_then(|own| self.routing.own_sql(self.context, self.split, &own, self.server));
-        let refusal = || {
-            split::refusal(
-                self.client,
-                || self.statements.unnamed.text(),
-                self.settings.effects.current(),
-            )
-        };
-        if let Some(sql) = own.or_else(refusal) {
-            self.bind_own(portal, &sql, length, names);
-            return Step::Next;
-        }
-        let parse = self.statements.unnamed.shared_body();
-        if let Some(parse) = self.note_prepared(&parse, traits, length) {
-            self.bind_other(portal, &parse, length, names);
-            return Step::Next;
-        }
-        self.ensure_unnamed();
-        self.pass(length)
-    }
-
-    fn describe_or_close(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        self.client.inbox.set_batch_open(true);
-        if length > SHORT_BYTES_MAX {
-            return Err(violation(format!("invalid message length {length}")));
-        }
-        let Some(body) = self.body(length) else { return Ok(Step::More) };
-        let closes = tag == b'C';
-        let name = body.strip_prefix(b"S").map(|name| name.strip_suffix(b"\0").unwrap_or(name));
-        let Some(name) = name.filter(|name| !name.is_empty()) else {
-            if closes {
-                self.server.expected.plain();
-                if body.first() == Some(&b'S') {
-                    self.statements.unnamed.clear();
-                    self.server.unnamed = None;
-                }
-            } else if body.first() == Some(&b'S') {
-                let (parse, traits) =
-                    (self.statements.unnamed.shared_body(), self.statements.unnamed.traits());
-                if let Some(step) = self.describe_execute(&parse, traits, length) {
-                    return Ok(step);
-                }
-                self.ensure_unnamed();
-            }
-            return Ok(self.pass(length));
-        };
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
-        }
-        let Some(statement) = self.statements.named.get(name).cloned() else {
-            self.refuse_our_names(name)?;
-            if closes {
-                self.server.expected.plain();
-            }
-            return Ok(self.pass(length));
-        };
-        if closes {
-            // Others may use it: it stays on the server. If none does, whoever prepares the text again gets a new plan.
-            let held_by_name_and_here = Rc::strong_count(&statement) == 2;
-            statement.stale.set(statement.stale.get() || held_by_name_and_here);
-            self.statements.named.change(name, None, self.server.expected.request());
-            self.server.expected.closed();
-            self.replace(tag, length, NOBODY);
-            return Ok(Step::Next);
-        }
-        if let Some(step) = self.describe_execute(&statement.body, statement.traits, length) {
-            return Ok(step);
-        }
-        let statement = self.resolve(name, statement);
-        self.ensure(&statement);
-        self.replace(tag, length, &statement.name);
-        self.statements.named.note_used(statement);
-        Ok(Step::Next)
-    }
-
-    /// Handles the Describe of a statement whose EXECUTE names a statement that the server knows by another name.
-    fn describe_execute(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Step> {
-        let text = statements::text(parse);
-        let mut references = self.references(text, traits);
-        references.retain(|reference| reference.command == Command::Execute);
-        if self.is_premature(references.first()?) {
-            return Some(self.wait());
-        }
-        let renamed = self.with_server_names(text, &references);
-        self.describe_other(&[&renamed, &parse[text.len()..]].concat(), length);
-        Some(Step::Next)
-    }
-
-    /// Puts a Describe or Close of another statement in place of the message.
-    fn replace(&mut self, tag: u8, length: usize, name: &[u8]) {
-        let whole = HEADER_BYTES + length;
-        self.splice.drop(self.at, self.at + whole);
-        self.at += whole;
-        put_message(self.splice.output(), tag, &[b"S", name, b"\0"]);
-    }
-
-    /// Keeps a client from accessing the statements of other clients.
-    fn refuse_our_names(&self, name: &[u8]) -> Result<(), Failure> {
-        if name.starts_with(NAME_PREFIX.as_bytes()) {
-            let text = format!("statement names that begin with {NAME_PREFIX} are reserved");
-            return Err(violation(text));
-        }
-        Ok(())
     }
 
     /// Stops relaying before the current message.

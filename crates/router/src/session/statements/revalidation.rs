@@ -1,0 +1,151 @@
+//! Rejects a prepared statement whose result type has changed, also on a connection that prepares it for the first time.
+//!
+//! Drivers cache the types of a statement, and would misread other ones. The client's message therefore waits until
+//! the server has described the new statement.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use synapsedb_pg::sql::traits::Flags;
+
+use super::SessionStatements;
+use super::shared::Statement;
+use super::signature::Signature;
+use crate::servers::connection::Connection;
+use crate::session::context::SessionContext;
+use crate::session::upstream::{Forwarder, Step};
+use crate::wire::messages::{error_field, put_message, second_text, split_text};
+
+/// A statement that never exists. Its Describe aborts the transaction, as the server's own error would.
+const CHANGED: &str = "__synapsedb_changed_result";
+/// PostgreSQL's error. Drivers recognize it by the routine, and prepare the statement again.
+const ERROR: &[u8] = b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
+    Fplancache.c\0RRevalidateCachedQuery\0\0";
+
+/// The router's own Describe messages.
+#[derive(Default)]
+pub(crate) struct Revalidation {
+    /// The body of the last ParameterDescription.
+    parameters: Vec<u8>,
+    latest: Rc<Signature>,
+    /// The statement that the client's waiting message named before it was resolved in the current parse context.
+    pub(crate) awaited: Option<Rc<Statement>>,
+}
+
+impl SessionStatements {
+    /// Whether a message is a response to a Describe of the router.
+    pub(crate) fn takes_description(
+        &mut self,
+        context: &SessionContext,
+        server: &mut Connection,
+        tag: u8,
+        body: &[u8],
+    ) -> bool {
+        let Some(id) = server.expected.describing() else { return false };
+        let state = &mut self.revalidation;
+        match tag {
+            b't' => body.clone_into(&mut state.parameters),
+            b'T' | b'n' => {
+                server.expected.described();
+                state.latest = Rc::new(Signature::new(&state.parameters, body));
+                if let Some(statement) = self.named.values().find(|it| it.id == id) {
+                    statement.note_signature(&context.account, &state.latest);
+                }
+            }
+            _ => return false,
+        }
+        true
+    }
+}
+
+impl Forwarder<'_, '_> {
+    /// Has the server describe a statement immediately after its Parse, unless its signature is known.
+    pub(super) fn request_signature(&mut self, statement: &Statement) {
+        // A temporary table can give the statement other types than it has for the clients that share it.
+        if !self.server.usage.has_temporary_objects
+            && statement.own.is_none()
+            && !statement.traits.has(Flags::UTILITY)
+            && statement.signature(&self.context.account).is_none()
+        {
+            self.describe(statement);
+        }
+    }
+
+    /// Checks the statement of a Bind or Describe. Returns `None` if the message continues as usual.
+    pub(crate) fn revalidate(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let body = self.received(self.at, length);
+        let name = match tag {
+            b'B' => second_text(body)?,
+            b'D' => split_text(body.strip_prefix(b"S")?)?.0,
+            _ => return None,
+        };
+        let named = self.statements.named.get(name)?;
+        let awaited = self.statements.revalidation.awaited.take();
+        if awaited.is_none()
+            && self.server.prepared.is_known(named.id)
+            && self.settings.parse_state.is_current(named, self.server)
+            || self.server.expected.is_skipping()
+            || self.server.expected.is_copying()
+        {
+            return None;
+        }
+        let (named, is_described) = (Rc::clone(named), awaited.is_some());
+        let original = awaited.unwrap_or_else(|| Rc::clone(&named));
+        let expected = original.signature(&self.context.account)?;
+        if expected.columns.is_empty() {
+            return None;
+        }
+        if self.is_busy() {
+            return Some(self.wait());
+        }
+        let statement = self.resolve(name, named);
+        let actual = match is_described {
+            true => Rc::clone(&self.statements.revalidation.latest),
+            false if self.prepare(&statement) => {
+                return Some(self.await_description(&statement, original));
+            }
+            false => statement.signature(&self.context.account)?,
+        };
+        if actual.columns == expected.columns {
+            return None;
+        }
+        original.stale.set(true);
+        self.statements.named.stands_for(name, original);
+        Some(self.reject(&statement, length))
+    }
+
+    fn await_description(&mut self, statement: &Statement, original: Rc<Statement>) -> Step {
+        self.server.expected.injected(Some(statement.id));
+        self.describe(statement);
+        put_message(self.splice.output(), b'H', &[]);
+        self.server.expected.hold_client();
+        self.client.inbox.set_batch_open(true);
+        self.statements.revalidation.awaited = Some(original);
+        Step::More
+    }
+
+    fn describe(&mut self, statement: &Statement) {
+        put_message(self.splice.output(), b'D', &[b"S", &statement.name, b"\0"]);
+        self.server.expected.description(statement.id);
+    }
+
+    /// Makes the current message fail. The statement is closed, so that its other clients check it too.
+    fn reject(&mut self, statement: &Statement, length: usize) -> Step {
+        let out = self.splice.output_at(self.at);
+        put_message(out, b'C', &[b"S", &statement.name, b"\0"]);
+        put_message(out, b'D', &[b"S", CHANGED.as_bytes(), b"\0"]);
+        self.server.prepared.close(statement.id, self.server.expected.request());
+        self.server.expected.evicted(statement.id);
+        self.client.inbox.set_batch_open(true);
+        self.drop_message(length)
+    }
+}
+
+/// The error that the client receives for a rejected statement, if the server's error stands for one.
+pub(crate) fn error_for(body: &[u8]) -> Option<Bytes> {
+    error_field(body, b'C').filter(|sqlstate| *sqlstate == "26000")?;
+    error_field(body, b'M').filter(|message| message.contains(CHANGED))?;
+    let mut message = Vec::new();
+    put_message(&mut message, b'E', &[ERROR]);
+    Some(message.into())
+}

@@ -1,0 +1,51 @@
+//! The parameter and result types of a prepared statement, which PostgreSQL fixes when it is prepared. No I/O.
+
+use crate::wire::messages::split_text;
+
+/// Higher OIDs can differ between nodes.
+const BUILT_IN_OID_MAX: u32 = 9999;
+
+/// A server's description of a statement.
+#[derive(Debug, Default)]
+pub(crate) struct Signature {
+    /// Zero for a type that is not built in.
+    parameters: Vec<[u8; 4]>,
+    /// The name, type, size and type modifier of each column.
+    pub(super) columns: Vec<u8>,
+}
+
+impl Signature {
+    /// From the bodies of a ParameterDescription and of the RowDescription or NoData that follows it.
+    pub(super) fn new(parameters: &[u8], row: &[u8]) -> Self {
+        let (mut rest, mut columns) = (row.get(2..).unwrap_or_default(), Vec::new());
+        while let Some((name, after)) = split_text(rest)
+            && let Some((fields, after)) = after.split_first_chunk::<18>()
+        {
+            let r#type = portable([fields[6], fields[7], fields[8], fields[9]]);
+            columns.extend([name, b"\0", &r#type, &fields[10..16]].concat());
+            rest = after;
+        }
+        Self { parameters: oids(parameters).iter().copied().map(portable).collect(), columns }
+    }
+
+    /// Completes the parameter types in the part of a Parse body that follows the name.
+    pub(super) fn with_parameter_types(&self, parse: &[u8]) -> Option<Vec<u8>> {
+        let (text, declared) = split_text(parse)?;
+        let count = u16::try_from(self.parameters.len()).ok()?;
+        let mut body = [text, b"\0", &count.to_be_bytes()].concat();
+        for (position, inferred) in self.parameters.iter().enumerate() {
+            body.extend(
+                oids(declared).get(position).filter(|oid| **oid != [0; 4]).unwrap_or(inferred),
+            );
+        }
+        Some(body)
+    }
+}
+
+fn oids(list: &[u8]) -> &[[u8; 4]] {
+    list.get(2..).unwrap_or_default().as_chunks().0
+}
+
+fn portable(oid: [u8; 4]) -> [u8; 4] {
+    if u32::from_be_bytes(oid) <= BUILT_IN_OID_MAX { oid } else { [0; 4] }
+}
