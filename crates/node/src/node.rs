@@ -117,7 +117,7 @@ async fn start(
         agent.add(activity::new(cluster, postgres, replication, router));
         agent.add(synapsedb_large_objects::new(postgres));
         agent.add(external_component(dependencies, postgres, &jobs, dir, &config.tls.gossip_key));
-        agent.add(operations::new(dir, cluster, postgres, &jobs));
+        agent.add(operations::new(dir, cluster, postgres, databases, &jobs));
         migration::Dispatcher::register(dir, maintenance, databases, &jobs)
     });
     let add_components =

@@ -2,7 +2,7 @@
 //! and major version upgrade.
 //!
 //! **Layers:** `installed` ←
-//! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `workspace` ←
+//! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `retained` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
 //! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
 
@@ -22,6 +22,7 @@ pub mod operations;
 pub mod part;
 pub mod remote_seed;
 pub mod restore;
+mod retained;
 pub mod seed;
 pub mod seed_source;
 pub mod server_control;

@@ -21,7 +21,7 @@ use synapsedb_replication::seed::{self, SourceNode};
 
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
-use crate::{omitted_shards, restore};
+use crate::{omitted_shards, restore, retained};
 
 /// What is copied, and for whom.
 pub struct Plan<'a> {
@@ -41,6 +41,8 @@ pub struct Plan<'a> {
     pub used_wal: Lsn,
     /// The last transaction of the previous incarnation, if the source retains it.
     pub last_commit: Option<CommitFingerprint>,
+    /// Whether the node's data directory and spools are renamed instead of removed.
+    pub keeps_data: bool,
     /// The nodes that were removed from the cluster.
     pub departed: BTreeSet<NodeId>,
     /// Waits until the copied node has everything in its spools that its server committed before this.
@@ -62,9 +64,11 @@ pub struct EarlierIncarnations {
     pub(crate) through: Lsn,
     /// The incarnation that the node's data belongs to.
     pub(crate) last: Incarnation,
+    /// Whether that data is kept.
+    pub(crate) keeps_data: bool,
 }
 
-/// Makes the data of a node. Where the node has some already, it and its spools are removed when the copy is complete.
+/// Makes the data of a node. Where the node has some already, it and its spools are replaced by the complete copy.
 /// Answers the sequences of which an earlier life may have given values that come again.
 ///
 /// # Errors
@@ -102,6 +106,9 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     let replication = &plan.config.replication;
     // What the copied server had applied is in them already.
     (plan.await_spooled)(replayed)?;
+    if plan.keeps_data {
+        retained::keep(&replication.spool_dir)?;
+    }
     // Nothing of the node's own belongs to the life that begins.
     remove(&replication.spool_dir)?;
     let spools = tokio::task::block_in_place(plan.spools)?;
@@ -119,6 +126,10 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     let begun = begun.await;
     server.stop().await;
     let short = begun.context("could not initialize replication on the copy")?;
+    if plan.keeps_data {
+        retained::keep(&plan.config.postgres.data_dir)?;
+    }
+    on_progress("Installing the copy");
     plan.config.server_control().replace_data(&config.data_dir)?;
     Ok(short)
 }
@@ -178,12 +189,11 @@ async fn given(
         return None;
     }
     on_progress("Reading sequence values from the old server");
-    let private = postgres::Config { listen: String::new(), ..postgres.clone() };
     let asked = async {
         if is_attached {
             return seed::given(&postgres::target(postgres)?, last).await;
         }
-        let server = PrivateServer::start(private).await?;
+        let server = PrivateServer::start(plan.workspace.for_own_data(plan.config)?).await?;
         let given = seed::given(server.target(), last).await;
         server.stop().await;
         given

@@ -81,6 +81,7 @@ impl Seeding<'_> {
             copied: SourceNode { node: source, incarnation: member.incarnation },
             spools: &|| link.spools(&workspace),
             used_wal: self.earlier.map_or(Lsn::ZERO, |earlier| earlier.through),
+            keeps_data: self.earlier.is_some_and(|earlier| earlier.keeps_data),
             last_commit: details.last_commit(),
             departed: departed.map(|(node, _)| *node).collect(),
             await_spooled: &|lsn| agents.await_spooled(source, lsn, timeout),

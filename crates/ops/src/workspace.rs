@@ -89,6 +89,11 @@ impl Workspace {
         Ok(server)
     }
 
+    /// Like [`Self::create`], for a private server on the data directory of the stopped, managed server.
+    pub(crate) fn for_own_data(&self, config: &AgentConfig) -> Result<postgres::Config> {
+        Ok(postgres::Config { data_dir: config.postgres.data_dir.clone(), ..self.create(config)? })
+    }
+
     /// Stops the private servers that a killed process has left.
     pub fn stop_servers(&self) -> Result<()> {
         for entry in std::fs::read_dir(&self.dir).into_iter().flatten() {

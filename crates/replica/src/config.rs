@@ -81,6 +81,8 @@ pub struct Config {
     pub vote_timeout_ms: u64,
     /// How long a former primary delays reverting its orphans for prepared transactions; then it rolls them back.
     pub prepared_timeout_ms: u64,
+    /// Whether a former primary with orphaned DDL is reseeded automatically if that loses no data.
+    pub auto_reseed: bool,
     /// The maximum number of rows in `synapsedb.conflict`.
     pub conflict_rows_max: u64,
     /// Days for which rows of `synapsedb.conflict` are kept.
@@ -168,6 +170,7 @@ impl Default for Config {
             flow_control_delay_max_ms: 1_000,
             vote_timeout_ms: 5_000,
             prepared_timeout_ms: 3_600_000,
+            auto_reseed: true,
             conflict_rows_max: 100_000,
             conflict_keep_days: 30,
             probe_interval_ms: 2000,

@@ -30,7 +30,7 @@ use synapsedb_replica::installation::InternalSchema;
 use synapsedb_replica::this_node::scope::Scope;
 use synapsedb_replica::this_node::user_writes::UserWrites;
 
-pub use lifecycle::{removal, seed, upgrade};
+pub use lifecycle::{removal, reseed, seed, upgrade};
 pub use monitoring::Handle;
 pub use monitoring::orphan_periods::{OrphanPeriod, WalPoint};
 pub use synapsedb_replica::config::{ADDITIONAL_DATABASE_DELAY, Config, DurabilityConfig};

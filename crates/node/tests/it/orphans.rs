@@ -10,6 +10,7 @@ use self::bank::{BOOKS, Bank, Stalled, deposit, wait_received, waiting_session, 
 use crate::NOTICED;
 use crate::failover::{resume, says};
 
+mod auto_reseed;
 mod backups;
 pub(crate) mod bank;
 mod interrupted;
@@ -280,7 +281,7 @@ async fn unacknowledged_quorum_orphan_survives_only_with_an_acknowledged_reader(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn former_primary_with_orphaned_ddl_is_not_ready_until_reseeded() {
-    let bank = Bank::start(3, |_| {}).await;
+    let bank = Bank::start(3, |node| node.configure("replication.auto_reseed", false)).await;
     let old =
         bank.orphan(&["alter table accounts add column owner text", &deposit(1, 1, -30)]).await;
     let new = bank.replace(&old).await;

@@ -10,6 +10,8 @@ use synapsedb_cluster::component::LAG_WARNING;
 use super::http::{Request, RequestError};
 use crate::layout::Node;
 
+/// The readiness check that names the obstacle to an automatic reseed. It explains why the earlier checks keep failing.
+pub(crate) const RESEED_CHECK: &str = "reseed";
 /// The timeout of a query.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a change, which needs a majority.
@@ -38,7 +40,8 @@ pub fn ready(node: &Node) -> Result<()> {
 pub fn reason(body: &str) -> String {
     let json: Value = serde_json::from_str(body).unwrap_or_default();
     let failed = json.get("checks").and_then(Value::as_array).and_then(|checks| {
-        let check = checks.iter().find(|check| check.get("ready") == Some(&Value::Bool(false)))?;
+        let failed = checks.iter().filter(|check| check.get("ready") == Some(&Value::Bool(false)));
+        let check = failed.min_by_key(|check| check["name"] != RESEED_CHECK)?;
         let name = check.get("name")?.as_str()?;
         Some(format!("{name}: {}", check.get("reason")?.as_str()?))
     });

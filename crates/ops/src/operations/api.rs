@@ -20,11 +20,10 @@ use utoipa::{OpenApi, ToSchema};
 use super::agent::{Agent, blocking};
 use super::report::{self, NodeReport};
 use super::request::{self, Operation};
-use super::task::{Reseed, Scope};
+use super::task::{RESEED_TIMEOUT_S, Reseed, Scope};
 use super::{local, process, schedule};
 
 const UPDATE_TIMEOUT_S: u32 = 300;
-const RESEED_TIMEOUT_S: u32 = 600;
 
 /// A rolling update.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -189,7 +188,7 @@ async fn update(State(agent): State<Arc<Agent>>, Options(body): Options<UpdateBo
 ))]
 async fn reseed(State(agent): State<Arc<Agent>>, Options(body): Options<ReseedBody>) -> Response {
     let timeout_s = body.timeout_s.unwrap_or(RESEED_TIMEOUT_S).into();
-    let options = Reseed { source: body.source, store: None, timeout_s };
+    let options = Reseed { source: body.source, store: None, timeout_s, automatic: None };
     let node = agent.layout().and_then(|layout| Ok(layout.node(body.node)?.id));
     start(&agent, node.map(|node| Operation::Reseed { node, options })).await
 }

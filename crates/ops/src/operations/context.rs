@@ -50,7 +50,18 @@ impl Progress for Journal {
             tracing::info!("{activity}");
             // If the disk is full, the task itself fails with a more useful error.
             let _ = self.update(|record| activity.clone_into(&mut record.activity));
+            fail::fail_point!("task::hold_step", |_| hold_step(&self.dir, activity));
         }
+    }
+}
+
+/// For tests: writes the activity to a file, and waits until the test has removed the file.
+#[allow(dead_code, reason = "only a build with failpoints calls it")]
+fn hold_step(node_dir: &Path, activity: &str) {
+    let path = node_dir.join("task.step");
+    let _ = synapsedb_cluster::os::files::write_atomic(&path, activity.as_bytes(), 0o600);
+    while path.exists() {
+        std::thread::sleep(std::time::Duration::from_millis(20));
     }
 }
 

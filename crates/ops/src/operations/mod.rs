@@ -8,10 +8,11 @@
 //!
 //! **Layers:** `task` ← `context` · `process` · `report` · `request` ← `agent` · `local` · `stopped_node` ← `reseed` ·
 //! `restart` · `restore` · `restore_test` · `schedule` · `local_restore` ← `worker` · `coordinator` · `follower` ·
-//! `api` ← `launch`
+//! `api` · `auto_reseed` ← `launch`
 
 mod agent;
 pub mod api;
+mod auto_reseed;
 mod context;
 mod coordinator;
 mod follower;
@@ -33,23 +34,28 @@ pub mod worker;
 use std::path::Path;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
+use synapsedb_replication::databases;
 use utoipa::OpenApi as _;
+
+use crate::client::health::RESEED_CHECK;
 
 pub use coordinator::start_backup;
 pub use follower::{await_task, fetch_task, is_agent_blocked};
 pub use local::LOCK_FILE;
 pub use process::{is_restart_requested, stop_agent};
 pub use report::current_restore;
-pub use task::Reseed;
+pub use task::{Clearance, Reseed};
 
 /// Creates the component. It reads backups, so it belongs on the data runtime.
 pub fn new(
     node_dir: &Path,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
+    databases: &databases::Handle,
     jobs: &synapsedb_jobs::Handle,
 ) -> Component<()> {
     let (dir, cluster, postgres) = (node_dir.to_owned(), cluster.clone(), postgres.clone());
@@ -58,7 +64,13 @@ pub fn new(
         let agent = agent.clone();
         jobs.register(kind, move |step| coordinator::run(agent.clone(), step));
     }
+    let obstacle = Arc::new(Mutex::new(None));
     Component::new(())
+        .with_loop(
+            "automatic reseed",
+            auto_reseed::run(agent.clone(), databases.clone(), obstacle.clone()),
+        )
+        .with_readiness_check(RESEED_CHECK, move || obstacle.lock().clone())
         .with_routes(Port::Raft, api::routes(agent.clone()), api::Document::openapi())
         .with_routes(
             Port::Backup,

@@ -63,8 +63,9 @@ impl Operation {
                 let steps = nodes.iter().map(|node| format!("Restart node {node}"));
                 (UPDATE, "Rolling update".to_owned(), steps.collect())
             }
-            Self::Reseed { node, .. } => {
-                (RESEED, format!("Reseed node {node}"), names(&["Copy another node"]))
+            Self::Reseed { node, options } => {
+                let cause = if options.automatic.is_some() { " (orphaned DDL)" } else { "" };
+                (RESEED, format!("Reseed node {node}{cause}"), names(&["Copy another node"]))
             }
             Self::Restore { target } => {
                 (RESTORE, format!("Restore to {target}"), names(&["Restore all nodes"]))

@@ -1,26 +1,41 @@
-//! The task that discards a node's data, and starts a new incarnation from a copy of another node.
+//! The task that replaces a node's data with a copy of another node, and starts a new incarnation.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::postgres::Mode;
+use synapsedb_cluster::postgres::copy::PrivateServer;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
+use synapsedb_replication::reseed::check_stopped;
 
 use super::context::{Journal, LocalNode};
 use super::stopped_node::StoppedNode;
-use super::task::Reseed;
+use super::task::{Clearance, Reseed};
 use crate::client::agents::Agents;
-use crate::client::api;
+use crate::client::progress::Progress as _;
+use crate::client::{api, health};
+use crate::config::AgentConfig;
 use crate::seed::EarlierIncarnations;
 use crate::seed_source::{self, Backup, Seeding};
 use crate::voter::{self, StandInVoter};
-use crate::{layout, supervisor};
+use crate::workspace::Workspace;
+use crate::{layout, retained, supervisor};
 
 /// How long the agents may take to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often an automatic reseed may fail to copy while all other members are ready.
+const FAILURES_MAX: u32 = 5;
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What replaces the stopped agent. The voter is declared first, so that it stops before the agent's lock is released.
+#[derive(Default)]
+struct Outage<'a> {
+    voter: Option<StandInVoter>,
+    stopped: Option<StoppedNode<'a>>,
+}
 
 pub(super) fn run(local: &LocalNode, journal: &mut Journal, options: &Reseed) -> Result<String> {
     let (cluster, node, timeout) =
@@ -30,8 +45,11 @@ pub(super) fn run(local: &LocalNode, journal: &mut Journal, options: &Reseed) ->
     let server = local.config.server_control();
     if journal.record.saved.installed.is_none() {
         local.runtime.block_on(server.check_replacement()).context("nothing was changed")?;
-        let warnings =
-            replace_data(local, journal, options).inspect_err(|_| drop(server.start()))?;
+        let replaced = match options.automatic {
+            Some(clearance) => replace_automatically(local, journal, options, clearance),
+            None => replace_data(local, journal, options, &mut Outage::default()),
+        };
+        let warnings = replaced.inspect_err(|_| drop(server.start()))?;
         journal.update(|record| record.saved.installed = Some(warnings))?;
     }
     server.start()?;
@@ -40,17 +58,98 @@ pub(super) fn run(local: &LocalNode, journal: &mut Journal, options: &Reseed) ->
     Ok(warnings + &seed_source::await_active(cluster, node, has_agent, timeout, journal)?)
 }
 
+/// Fails with the obstacles to an automatic reseed that do not depend on the contents of a server.
+pub(super) fn check_automatic(
+    config: &AgentConfig,
+    cluster: &layout::Cluster,
+    state: &ClusterState,
+    id: NodeId,
+) -> Result<()> {
+    ensure!(config.replication.auto_reseed, "replication.auto_reseed is off");
+    let obstacles = synapsedb_core::reseed::obstacles(state, id);
+    ensure!(obstacles.is_empty(), "{}", obstacles.join("; "));
+    retained::check(config)?;
+    check_others_ready(cluster, state, id)?;
+    Agents::new(cluster).check_dispensable(id)
+}
+
+fn check_others_ready(cluster: &layout::Cluster, state: &ClusterState, id: NodeId) -> Result<()> {
+    for (other, _) in state.present().filter(|(other, _)| *other != id) {
+        ensure!(health::serves(cluster.node(other.get())?), "node {other} is not ready");
+    }
+    Ok(())
+}
+
+/// No operator is watching, so the node votes throughout, and the copy is repeated after a failure.
+fn replace_automatically(
+    local: &LocalNode,
+    journal: &mut Journal,
+    options: &Reseed,
+    clearance: Clearance,
+) -> Result<String> {
+    let (config, agents) = (&local.config, Agents::new(&local.cluster));
+    let mut outage = Outage { voter: None, stopped: Some(StoppedNode::new(local, journal)?) };
+    config.server_control().stop()?;
+    outage.voter = Some(voter::start(config.clone())?);
+    if !journal.record.saved.is_replaceable {
+        journal.report("Checking that no data would be lost");
+        check_again(local, clearance)
+            .context("cannot reseed the node automatically; its data is unchanged")?;
+        journal.update(|record| record.saved.is_replaceable = true)?;
+    }
+    let mut failures = 0;
+    let warnings = loop {
+        let error = match replace_data(local, journal, options, &mut outage) {
+            Ok(warnings) => break warnings,
+            Err(error) => error,
+        };
+        // While another member is down, the cluster may depend on this node's vote.
+        let are_ready = |state| check_others_ready(&local.cluster, &state, local.node.id).is_ok();
+        failures += u32::from(agents.state_now().is_some_and(are_ready));
+        if failures == FAILURES_MAX {
+            return Err(error);
+        }
+        journal.report(&format!("Retrying after an error: {}", error.root_cause()));
+        std::thread::sleep(RETRY_INTERVAL);
+    };
+    Ok(format!(
+        "{warnings}The old data remains in {} and {}. Delete both directories to permit another automatic reseed.\n",
+        retained::path(&config.postgres.data_dir).display(),
+        retained::path(&config.replication.spool_dir).display()
+    ))
+}
+
+/// Clients could still connect to the server after the agent's check.
+fn check_again(local: &LocalNode, clearance: Clearance) -> Result<()> {
+    let (config, identity) = (&local.config, local.config.identity()?);
+    ensure!(identity.incarnation == clearance.incarnation, "the node has already been reseeded");
+    let private = Workspace::of(config).for_own_data(config)?;
+    local.runtime.block_on(async {
+        let server = PrivateServer::start(private).await?;
+        let checked =
+            check_stopped(server.target(), &identity, &config.replication, clearance.held).await;
+        server.stop().await;
+        checked
+    })?;
+    check_automatic(config, &local.cluster, &Agents::new(&local.cluster).state()?, identity.node)
+}
+
 /// Returns the warnings for the operator.
-fn replace_data(local: &LocalNode, journal: &mut Journal, options: &Reseed) -> Result<String> {
+fn replace_data<'a>(
+    local: &'a LocalNode,
+    journal: &mut Journal,
+    options: &Reseed,
+    outage: &mut Outage<'a>,
+) -> Result<String> {
     let (cluster, node, id) = (&local.cluster, &local.node, local.node.id);
     let (agents, timeout) = (Agents::new(cluster), Duration::from_secs(options.timeout_s));
-    // The voter is declared last, so that it stops before the agent's lock is released.
-    let mut stopped = None;
-    let mut voter = None;
     // The vote of a stopped node may be the one that is missing.
-    if agents.state_now().is_none() && supervisor::running_agent(cluster, node).is_none() {
-        stopped = Some(StoppedNode::new(local, journal)?);
-        voter = Some(stand_in(local, journal)?);
+    if outage.stopped.is_none()
+        && agents.state_now().is_none()
+        && supervisor::running_agent(cluster, node).is_none()
+    {
+        outage.stopped = Some(StoppedNode::new(local, journal)?);
+        outage.voter = Some(stand_in(local, journal)?);
     }
     let state = agents.state()?;
     let known =
@@ -63,23 +162,28 @@ fn replace_data(local: &LocalNode, journal: &mut Journal, options: &Reseed) -> R
         let _ =
             api::post_within(node, "/switchover", &serde_json::json!({ "leader": id }), api::LONG);
     }
-    if stopped.is_none() {
-        stopped = Some(StoppedNode::new(local, journal)?);
+    if outage.stopped.is_none() {
+        outage.stopped = Some(StoppedNode::new(local, journal)?);
     }
     if local.config.postgres.mode == Mode::Managed {
         local.config.server_control().stop()?;
     }
-    if voter.is_none() && agents.few_without(id, &state) {
-        voter = Some(stand_in(local, journal)?);
+    if outage.voter.is_none() && agents.few_without(id, &state) {
+        outage.voter = Some(stand_in(local, journal)?);
     }
     // All nodes must have the same transactions of the old incarnation before a new one starts.
-    let mut through = Lsn::ZERO;
+    let mut through = journal.record.saved.through;
     let what = format!("Replicating the remaining transactions of node {id}");
     agents.wait(journal, &what, timeout, |agents| {
-        agents.equal(id, Lsn::ZERO).map(|lsn| through = lsn)
+        agents.equal(id, Lsn::ZERO).map(|lsn| through = through.max(lsn))
     })?;
+    journal.update(|record| record.saved.through = through)?;
     let old = layout::identity(cluster, id)?;
-    let earlier = Some(EarlierIncarnations { last: old.incarnation, through });
+    let earlier = Some(EarlierIncarnations {
+        last: old.incarnation,
+        through,
+        keeps_data: options.automatic.is_some(),
+    });
     let identity = &Identity { incarnation: Incarnation(known.0 + 1), ..old };
     let short = (agents.admit(node, identity))
         .and_then(|()| Seeding { cluster, identity, source, backup, earlier, timeout }.run(journal))
@@ -89,8 +193,8 @@ fn replace_data(local: &LocalNode, journal: &mut Journal, options: &Reseed) -> R
                  retry"
             )
         })?;
+    journal.report("Recording the new incarnation");
     layout::write_identity(cluster, identity)?;
-    drop((voter, stopped));
     Ok(match short.is_empty() {
         true => String::new(),
         false => format!(

@@ -7,11 +7,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files::write_json;
 use synapsedb_cluster::os::pid_file::PidFile;
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::lsn::Lsn;
 
 use crate::restore::order::RestoreOrder;
 use crate::supervisor::WORKER_PID_FILE;
 
+/// The default of [`Reseed::timeout_s`].
+pub(super) const RESEED_TIMEOUT_S: u32 = 600;
 const RECORD_FILE: &str = "task.json";
 
 /// What a node does.
@@ -58,6 +61,17 @@ pub struct Reseed {
     pub store: Option<Box<synapsedb_backup::Config>>,
     /// The timeout of each wait for other nodes, in seconds.
     pub timeout_s: u64,
+    /// Present if the node has requested the reseed itself. It then keeps its old data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub automatic: Option<Clearance>,
+}
+
+/// The data that a node's agent has found to be replaceable.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Clearance {
+    pub(super) incarnation: Incarnation,
+    /// The other members have all commits of the node before this position.
+    pub(super) held: Lsn,
 }
 
 /// A task for some nodes. A job publishes it as its checkpoint.
@@ -91,6 +105,10 @@ pub(super) struct Saved {
     pub(super) is_drained: bool,
     /// The start times of the agent and the server before the operator replaced them.
     pub(super) replaced: Option<(std::time::SystemTime, String)>,
+    /// The stopped node has passed the final check of an automatic reseed.
+    pub(super) is_replaceable: bool,
+    /// What the other members have of the replaced incarnation. They stop reporting it when the next one is admitted.
+    pub(super) through: Lsn,
     /// The new data is in place, with these warnings.
     pub(super) installed: Option<String>,
 }

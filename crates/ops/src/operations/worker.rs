@@ -22,6 +22,7 @@ pub fn run(dir: &Path) -> Result<()> {
     let Some(record) = Record::read(dir)?.filter(|record| record.outcome.is_none()) else {
         return Ok(());
     };
+    let _failpoints = fail::has_failpoints().then(fail::FailScenario::setup);
     let task = record.dispatch.task.clone();
     tracing::info!(id = record.dispatch.id, "starting a task");
     let mut journal = Journal { dir: dir.to_owned(), record };

@@ -5,7 +5,7 @@
 //!
 //! **Layers:** `entry` · `survey` ← `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
 //! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
-//! `handle` · `suspension` ← `api` · `task`
+//! `handle` · `suspension` ← `api` · `reseed` · `task`
 
 mod admission;
 mod api;
@@ -20,6 +20,7 @@ mod metrics;
 mod positions;
 mod reopening;
 mod reports;
+mod reseed;
 mod roles;
 mod status;
 mod steps;
@@ -68,6 +69,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
     positions::serve(&manager);
     reopening::serve(&manager);
     reports::serve(&manager);
+    reseed::serve(&manager);
     roles::serve(&manager);
     let (handle, checked, warning, lagging) =
         (Handle(manager.clone()), manager.clone(), manager.clone(), manager.clone());

@@ -2,5 +2,6 @@
 
 pub(crate) mod catalog;
 pub mod removal;
+pub mod reseed;
 pub mod seed;
 pub mod upgrade;

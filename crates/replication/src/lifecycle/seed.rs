@@ -344,11 +344,20 @@ pub(crate) fn own_spool(
     spool_dir: &Path,
     limits: spool::Config,
 ) -> Result<spool::Writer> {
+    Ok(open_own_spool(identity, spool_dir, limits)?.0)
+}
+
+/// Like [`own_spool`], also for reading.
+pub(super) fn open_own_spool(
+    identity: &Identity,
+    spool_dir: &Path,
+    limits: spool::Config,
+) -> Result<(spool::Writer, spool::Spool)> {
     let dir = spool_dir.join(format!("{}-{}", identity.node, identity.incarnation));
     let id = SpoolId {
         cluster: identity.cluster_id,
         origin: identity.node,
         incarnation: identity.incarnation,
     };
-    Ok(spool::open(&dir, id, limits)?.0)
+    Ok(spool::open(&dir, id, limits)?)
 }

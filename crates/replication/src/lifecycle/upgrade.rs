@@ -101,8 +101,8 @@ pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Resu
     Ok(UpgradeState { commit_times: kept.get(0), used, origins, applied })
 }
 
-/// Checks that a database has published everything, and returns what it has applied.
-async fn leave_database(
+/// Checks that a database of a stopped node has published everything. Returns the version vector of its spool.
+pub(super) async fn check_published(
     database: &ServerDatabase,
     identity: &Identity,
     config: &Config,
@@ -125,10 +125,21 @@ async fn leave_database(
         "the server has subscriptions or pglogical links, which would lose their position. Remove them first"
     );
     ensure!(unpublished == 0, UnpublishedCommits { database: database.config.database.clone() });
+    Ok(tail.vector.clone())
+}
+
+/// Prepares a database for the upgrade, and returns what it has applied.
+async fn leave_database(
+    database: &ServerDatabase,
+    identity: &Identity,
+    config: &Config,
+) -> Result<VersionVector> {
+    let spooled = check_published(database, identity, config).await?;
+    let client = client::connect(&database.config.named("synapsedb upgrade")).await?;
     client.batch_execute(catalog_writes::REVEAL.1).await?;
     let mut applied = seed::positions(database).await?;
     applied.remove(identity.node);
-    applied.merge(&tail.vector);
+    applied.merge(&spooled);
     Ok(applied)
 }
 

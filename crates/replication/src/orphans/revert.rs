@@ -63,9 +63,7 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
         drop(scan);
         let gids = stranded.check(recent, &unclosed, !orphans.is_empty()).await?;
         if orphans.iter().any(|(_, orphan)| orphan.has_ddl) {
-            reverter.report(orphans.len(), &format!(
-                "DDL cannot be reverted; run `synapsedb node reseed {here}` once `synapsedb orphans ls` lists them"
-            ));
+            reverter.report(orphans.len(), "DDL cannot be reverted, so the node needs a reseed");
             sleep(RETRY_PAUSE).await;
         } else if !orphans.is_empty() && !gids.is_empty() {
             // They hold table locks, and one that commits during the revert would count as reverted.

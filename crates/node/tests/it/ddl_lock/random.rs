@@ -142,7 +142,7 @@ async fn await_ready_or_reseed(cluster: &Cluster) {
             }
         }
         match repl::run(cluster, &["status"], &[]).1 {
-            status if status.contains("node reseed") => Err(status),
+            status if status.contains("reseed") => Err(status),
             _ => Ok(()),
         }
     })
@@ -153,6 +153,7 @@ async fn await_ready_or_reseed(cluster: &Cluster) {
 async fn random_ddl_with_writers_and_kills_leaves_equal_schemas() {
     let cluster = failover::cluster(|node| {
         node.configure("replication.durability.endpoint_class", "quorum");
+        node.configure("replication.auto_reseed", false);
     })
     .await;
     failover::pause(&cluster).await;
