@@ -7,9 +7,9 @@
 //! The `worker` applies a transaction in one of three ways, which do not know each other: in `runs` of similar small
 //! transactions, as pipelined statements on the `fast_path`, or `row_by_row` with conflict resolution.
 //!
-//! **Layers:** `source` · `failure` · `installed` · `pending_ddl` · `row_transfer` ← `session` · `input` · `progress` ←
-//! `plan` ← `pipeline` ← `catalog` · `other_shards` ← `truncate` ← `runs` · `fast_path` · `row_by_row` ← `worker` ←
-//! `task` ← `restored`
+//! **Layers:** `source` · `failure` · `installed` · `row_transfer` ← `session` · `input` · `progress` ← `plan` ←
+//! `pipeline` ← `catalog` · `other_shards` · `pending_ddl` ← `truncate` ← `runs` · `fast_path` · `row_by_row` ←
+//! `worker` ← `task` ← `restored`
 
 mod catalog;
 mod failure;

@@ -77,7 +77,7 @@ async fn await_pending_ddl(
     mut ended: watch::Receiver<()>,
 ) {
     let statement = StatementKey { commit_lsn: failure.commit_lsn, number: usize::MAX };
-    let blockers = BlockerWatch::new(&recent.node, source.origin, statement, Waiter::Build);
+    let blockers = BlockerWatch::new(recent, source.origin, statement, Waiter::Build);
     let _ = blockers.during(tokio::time::timeout(PENDING_DDL_RECHECK, ended.changed())).await;
 }
 

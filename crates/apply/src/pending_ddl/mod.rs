@@ -16,8 +16,7 @@ use synapsedb_replica::server_errors::is_transient;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::background_ddl::PendingStatement;
 
-/// The `application_name` of the session that runs a statement.
-pub(crate) const BUILD_SESSION: &str = "synapsedb index build";
+use crate::pipeline::blockers::{BUILD_SESSION, BlockerWatch};
 
 /// How often a statement is attempted that fails for lack of resources, or on a duplicate which a change in transit may
 /// remove.
@@ -47,7 +46,8 @@ pub async fn run(recent: &RecentWrites) -> Result<Infallible> {
         // An earlier call may have lost its connection while it ended a statement.
         shared.ended.send_replace(());
         while let Some(statement) = load(&recent.node, &control).await? {
-            let mut completed = pin!(complete(&recent.node, &control, &statement));
+            let build = Box::pin(complete(&recent.node, &control, &statement));
+            let mut completed = pin!(BlockerWatch::for_drains(recent).during(build));
             loop {
                 tokio::select! {
                     result = &mut completed => break result?,

@@ -175,7 +175,7 @@ impl<'a> Pipeline<'a> {
     ) -> ApplyResult<()> {
         let statement = StatementKey { commit_lsn: self.input.current(), number };
         let waiter = Waiter::Worker(self.session.pid);
-        let blockers = BlockerWatch::new(&self.recent.node, self.source.origin, statement, waiter);
+        let blockers = BlockerWatch::new(self.recent, self.source.origin, statement, waiter);
         blockers.during(self.lookup(name, parameters)).await.map(drop)
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use synapsedb_core::durability::Class;
 use synapsedb_replica::recent::RecentWrites;
 use synapsedb_spool::{Frame, Header};
 use tokio::time::Instant;
@@ -256,7 +257,7 @@ impl<'a> ApplyWorker<'a> {
         let node = &self.recent.node;
         let until = self.resumed + Duration::from_millis(node.config.gather_max_ms);
         if self.pipeline.input.is_between_transactions()
-            && node.activity.awaits_disk_only(self.source.origin)
+            && node.activity.awaited(self.source.origin) == Class::Quorum
             && !self.recent.branches.are_in_use()
         {
             while Instant::now() < until {

@@ -77,8 +77,8 @@ pub struct LaneActivity {
     pub(crate) applied_time: Option<Timestamp>,
     /// The time from its commit to its apply, measured across the clocks of both nodes.
     pub delay_ms: Option<u64>,
-    /// Whether commits at the origin wait for this node's disk, and none for its readers.
-    awaits_disk_only: bool,
+    /// The strongest class for which commits at the origin may be waiting.
+    awaited: Class,
     /// How often applying has failed since the last success.
     failures: u32,
 }
@@ -349,12 +349,12 @@ impl ActivityTracker {
 
     /// Commits at the origin have lately waited for this class.
     pub fn set_awaited(&self, origin: NodeId, class: Class) {
-        self.lock().lanes.entry(origin).or_default().awaits_disk_only = class == Class::Quorum;
+        self.lock().lanes.entry(origin).or_default().awaited = class;
     }
 
-    /// Whether commits at the origin wait for this node's disk, and none for its readers.
-    pub fn awaits_disk_only(&self, origin: NodeId) -> bool {
-        self.lock().lanes.get(&origin).is_some_and(|lane| lane.awaits_disk_only)
+    /// The strongest class for which commits at the origin may be waiting.
+    pub fn awaited(&self, origin: NodeId) -> Class {
+        self.lock().lanes.get(&origin).map_or(Class::Local, |lane| lane.awaited)
     }
 
     /// Applying has failed in a way that usually passes. It is reported once it keeps failing.

@@ -10,6 +10,8 @@ use tokio::sync::{Notify, watch};
 
 /// A statement that was last seen waiting longer ago than this starts a new wait.
 const WAIT_ENDS_AFTER: Duration = Duration::from_secs(30);
+/// A drain repeats its request more often than this while it waits.
+const DRAIN_ENDS_AFTER: Duration = Duration::from_secs(2);
 
 /// A row of `synapsedb.pending_ddl`.
 #[derive(Clone, Debug)]
@@ -37,6 +39,25 @@ struct LockWait {
     last_seen: Instant,
 }
 
+/// When a drain was first and last seen waiting for this node. Its transaction can hold locks that stop writers.
+#[derive(Default)]
+pub struct DrainWait(Mutex<Option<(Instant, Instant)>>);
+
+impl DrainWait {
+    /// Records the outcome of one attempt of a drain.
+    pub fn record(&self, is_waiting: bool) {
+        let now = Instant::now();
+        let first_seen = self.since().unwrap_or(now);
+        *self.0.lock() = is_waiting.then_some((first_seen, now));
+    }
+
+    /// When the current wait started, if a drain is waiting.
+    pub fn since(&self) -> Option<Instant> {
+        let (first_seen, last_seen) = (*self.0.lock())?;
+        (last_seen.elapsed() < DRAIN_ENDS_AFTER).then_some(first_seen)
+    }
+}
+
 /// The replicated DDL that has not completed on this node.
 #[derive(Default)]
 pub struct BackgroundDdl {
@@ -46,6 +67,10 @@ pub struct BackgroundDdl {
     pub ended: watch::Sender<()>,
     /// The statements that have not completed, in order.
     pub pending: Mutex<Vec<PendingStatement>>,
+    /// The wait of a drain, a request for the DDL lock or another database's DDL for the apply workers.
+    pub apply_wait: DrainWait,
+    /// The wait of a drain for a pending statement on one of its tables.
+    pub build_wait: DrainWait,
     /// Kept here because an apply worker is restarted when its transaction times out.
     lock_waits: Mutex<BTreeMap<NodeId, LockWait>>,
 }

@@ -1,5 +1,6 @@
 //! Makes DDL in an additional database wait for the roles that it may name, which travel in the main database's stream.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_replica::this_node::scope::RoleBarrier;
 
-use super::instances::{Manager, WAIT_MAX};
+use super::instances::{Manager, POLL, WAIT_MAX};
 
 const SERVICE: &str = "databases.roles";
 /// How long a transaction may take to become visible on its origin, with the roles that it has created.
@@ -39,13 +40,25 @@ pub(super) fn barrier(manager: &Arc<Manager>, id: DatabaseId) -> RoleBarrier {
             let through = manager
                 .received(&manager.entry(id))
                 .map_or(lsn, |received| lsn.max(received.get(origin)));
+            let caught_up = tokio::select! {
+                caught_up = catch_up(&manager, id, origin, through) => caught_up,
+                never = report_wait(&manager) => match never {},
+            };
             // A statement that names a missing role is quarantined.
-            if let Err(error) = catch_up(&manager, id, origin, through).await {
+            if let Err(error) = caught_up {
                 tracing::info!("applying DDL without the latest roles of node {origin}: {error:#}");
             }
             covered.lock().advance(origin, through);
         })
     })
+}
+
+/// Makes the main database's readers give way as for a drain. A dump there would otherwise stop this database too.
+async fn report_wait(manager: &Manager) -> Infallible {
+    loop {
+        tokio::time::sleep(10 * POLL).await;
+        manager.node().background_ddl.apply_wait.record(true);
+    }
 }
 
 async fn catch_up(manager: &Manager, id: DatabaseId, origin: NodeId, lsn: Lsn) -> Result<()> {

@@ -160,6 +160,11 @@ impl Handle {
         self.applied().last_ddl.watch()
     }
 
+    /// The replicated DDL that has not completed on this node, and the drains that wait for it.
+    pub fn background_ddl(&self) -> &synapsedb_replica::this_node::background_ddl::BackgroundDdl {
+        &self.parts.recent.node.background_ddl
+    }
+
     /// Tells a polling loop when users have written, on this node or another.
     pub fn watch_writes(&self) -> synapsedb_replica::this_node::user_writes::WriteWatch {
         self.parts.recent.node.writes.watch()

@@ -56,7 +56,7 @@ begin
         where (p.schema_name, p.table_name) = (raise_barrier.schema_name, raise_barrier.table_name))
     then
         -- The table's rows would queue behind the request for as long as the build runs.
-        raise exception 'an index of table % is being built', relation using errcode = 'lock_not_available';
+        raise exception 'an index of table % is being built', relation using errcode = 'object_in_use';
     end if;
     perform set_config('lock_timeout', timeout_ms::text, true);
     -- The mere existence of a BEFORE UPDATE row trigger would make this node recompute all generated columns.

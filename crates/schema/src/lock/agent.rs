@@ -176,7 +176,9 @@ impl Agent {
             while !self.lagging_workers(target).is_empty() && applied.changed().await.is_ok() {}
         };
         let _ = tokio::time::timeout(limit, reached).await;
-        self.lagging_workers(target)
+        let lagging = self.lagging_workers(target);
+        self.replication.background_ddl().apply_wait.record(!lagging.is_empty());
+        lagging
     }
 
     pub(super) fn waits(&self) -> BTreeMap<u32, DdlWait> {

@@ -15,6 +15,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use super::agent::{ATTEMPT, Agent, UNRESPONSIVE_AFTER};
 use super::sessions::{self, is_lock_timeout};
@@ -222,9 +223,13 @@ impl Triggers {
             let timeout_ms =
                 LOCK_TIMEOUT_MAX_MS.min(LOCK_TIMEOUT_MIN_MS << self.failed_attempts.min(8));
             let sql = include_str!("sql/raise_barrier.sql");
-            match session.query_again(sql, &[&id, schema, name, &timeout_ms]).await {
+            let raised = session.query_again(sql, &[&id, schema, name, &timeout_ms]).await;
+            let awaits_build =
+                raised.as_ref().is_err_and(|error| error.code() == Some(&SqlState::OBJECT_IN_USE));
+            agent.replication.background_ddl().build_wait.record(awaits_build);
+            match raised {
                 Ok(_) => self.failed_attempts = 0,
-                Err(error) if is_lock_timeout(&error) => {
+                Err(error) if awaits_build || is_lock_timeout(&error) => {
                     self.failed_attempts += 1;
                     let sql = include_str!("sql/writers.sql");
                     let writers = session.query_again(sql, &[schema, name]).await?;
