@@ -10,6 +10,10 @@ pub(crate) const UNMET: &str = "SY001";
 /// The SQLSTATE of a statement that timed out or was canceled.
 pub(crate) const CANCELED: &str = "57014";
 
+/// The routines that report an error of a foreign server or of procedural code, which can have any SQLSTATE.
+const RELAYING_ROUTINES: [&str; 5] =
+    ["exec_stmt_raise", "pgfdw_report", "dblink_res_", "PLy_", "throw_tcl_error"];
+
 /// A transaction that could not be applied. No part of it, and no later transaction, was committed.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -55,6 +59,20 @@ impl Failure {
         self.sqlstate().is_some_and(|code| is_transient(code) && !is_missing(code))
     }
 
+    /// Whether the cause is a condition of this node that quarantine must not hide, however long it lasts: a lock,
+    /// pending DDL, a cancellation, a shutdown, or a lack of disk space, memory or working I/O.
+    pub(crate) fn is_local_condition(&self) -> bool {
+        let Cause::Server(error) = &self.cause else { return false };
+        let routine = error.routine.as_deref().unwrap_or_default();
+        let function = error.context.as_deref().and_then(|context| context.lines().next());
+        let is_ours = routine == "exec_stmt_raise"
+            && function.is_some_and(|line| line.contains("synapsedb."));
+        let is_relayed = !is_ours && RELAYING_ROUTINES.iter().any(|name| routine.starts_with(name));
+        let is_lock = matches!(error.sqlstate.as_str(), "40001" | "40P01" | "55P03" | CANCELED);
+        let is_resource = matches!(error.sqlstate.as_str(), "53000" | "53100" | "53200" | "58030");
+        error.is_fatal() || error.sqlstate == AWAITS_DDL || (is_lock || is_resource) && !is_relayed
+    }
+
     /// Whether a row differed from the version that its writer had seen, or a key was in use.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self.sqlstate(), Some(UNMET | "23505" | "23P01"))
@@ -66,10 +84,9 @@ impl Failure {
         (error.sqlstate == AWAITS_DDL).then_some(&error.message)
     }
 
-    /// Whether grouping may be the cause: only one transaction of the group is at fault, or the group waited for a lock
-    /// while it held other locks.
-    pub(crate) fn may_be_due_to_grouping(&self) -> bool {
-        matches!(self.sqlstate(), Some("55P03" | "40P01")) || !self.must_wait()
+    /// Whether a lock wait has failed. Grouping can be the cause, because a group waits while it holds other locks.
+    pub(crate) fn is_lock_wait(&self) -> bool {
+        matches!(self.sqlstate(), Some("55P03" | "40P01"))
     }
 
     /// One line for the status and the log.
@@ -116,6 +133,11 @@ impl ChangeError {
         Self::Row { reason: reason.into(), sqlstate: None }
     }
 
+    /// Attributes the failure of a transaction to its current change.
+    pub(crate) fn rejected(failure: &Failure) -> Self {
+        Self::Row { reason: failure.text(), sqlstate: failure.sqlstate().map(str::to_owned) }
+    }
+
     /// The local row has changed since the conflict was resolved, so the transaction must restart.
     pub(crate) fn unmet(reason: impl Into<String>) -> Self {
         Self::Row { reason: reason.into(), sqlstate: Some(UNMET.to_owned()) }
@@ -125,10 +147,7 @@ impl ChangeError {
 impl From<ApplyError> for ChangeError {
     fn from(error: ApplyError) -> Self {
         match error {
-            ApplyError::Failed(failure) if !failure.must_wait() => Self::Row {
-                reason: failure.text(),
-                sqlstate: failure.sqlstate().map(str::to_owned),
-            },
+            ApplyError::Failed(failure) if !failure.must_wait() => Self::rejected(&failure),
             ApplyError::Failed(_) | ApplyError::Broken(_) => Self::Transaction(error),
         }
     }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::failure::Failure;
 use crate::pipeline::blockers::{BlockerWatch, Waiter};
+use crate::pipeline::retry_limit::RetryLimit;
 use crate::progress::settle_progress;
 use crate::source::Source;
 use crate::worker::ApplyWorker;
@@ -22,8 +23,8 @@ const PENDING_DDL_RECHECK: Duration = Duration::from_secs(20);
 
 /// Applies transactions until an error occurs.
 ///
-/// A failed transaction is applied row by row, and changes that still fail are quarantined. Only transient failures,
-/// such as a lock timeout or a full disk, are retried, and the status reports them.
+/// A failed transaction is applied row by row, and changes that still fail are quarantined. Only local conditions,
+/// such as a lock timeout or a full disk, are retried indefinitely, and the status reports them.
 ///
 /// # Errors
 /// The connection is lost, or the spool cannot be read.
@@ -42,14 +43,17 @@ pub async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible
 
 async fn apply(recent: &Arc<RecentWrites>, source: &Source) -> Result<Infallible> {
     let mut backoff = timing::backoff(&recent.node.config);
+    let mut retry_limit = RetryLimit::default();
     loop {
         let ended = recent.node.background_ddl.ended.subscribe();
         let mut worker = ApplyWorker::start(recent, source).await?;
+        *worker.retry_limit() = retry_limit;
         let failure = match worker.follow().await {
             Ok(failure) => failure,
             Err(error) => return Err(report_corruption(recent, source, error)),
         };
         let progressed = worker.applied_any();
+        retry_limit = std::mem::take(worker.retry_limit());
         drop(worker);
         if progressed {
             backoff.succeeded();

@@ -2,10 +2,11 @@
 
 pub(crate) mod blockers;
 pub(crate) mod connect;
+pub(crate) mod retry_limit;
 pub(crate) mod wal_flusher;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -21,12 +22,13 @@ use synapsedb_replica::{queries, user_message};
 use synapsedb_spool::{Frame, Header};
 use tokio::time::sleep;
 
-use crate::failure::{ApplyError, ApplyResult, Cause, ChangeResult, Failure};
+use crate::failure::{ApplyError, ApplyResult, Cause, ChangeError, ChangeResult, Failure};
 use crate::input::Input;
 use crate::plan::cache::PlanCache;
 use crate::session::{ApplySession, Outcome, Parameter, Purpose, StatementResult};
 use crate::source::Source;
 use blockers::{BlockerWatch, Waiter};
+use retry_limit::RetryLimit;
 use wal_flusher::WalFlusher;
 
 /// The statements that every apply worker needs.
@@ -62,6 +64,7 @@ pub(crate) struct Pipeline<'a> {
     /// The plans whose statements are prepared in the session.
     pub(crate) plans: PlanCache,
     pub(crate) flusher: WalFlusher,
+    pub(crate) retry_limit: RetryLimit,
     /// The command tags of the open transaction's DDL statements.
     ddl_tags: Vec<String>,
     /// The copy of a global transaction that is being applied like any other transaction.
@@ -87,6 +90,7 @@ impl<'a> Pipeline<'a> {
             session,
             plans: PlanCache::new(),
             flusher: WalFlusher::default(),
+            retry_limit: RetryLimit::default(),
             ddl_tags: Vec::new(),
             copy: None,
             applied_any: false,
@@ -347,6 +351,22 @@ impl<'a> Pipeline<'a> {
                 "a transaction failed, but the server reported no error"
             )),
         }
+    }
+
+    /// See [`RetryLimit::is_exceeded`].
+    pub(crate) fn exceeds_retry_limit(&mut self, failure: &Failure) -> bool {
+        let applied = self.recent.node.applied.visible().get(self.source.origin);
+        self.retry_limit.is_exceeded(failure, applied, Instant::now())
+    }
+
+    /// Attributes an error to the current change once the transaction has been retried long enough.
+    pub(crate) fn limit_retries(&mut self, error: ChangeError) -> ChangeError {
+        if let ChangeError::Transaction(ApplyError::Failed(failure)) = &error
+            && self.exceeds_retry_limit(failure)
+        {
+            return ChangeError::rejected(failure);
+        }
+        error
     }
 
     /// [`ApplySession::run_required`] for the current transaction.

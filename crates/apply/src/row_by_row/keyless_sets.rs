@@ -136,7 +136,8 @@ impl Resolver {
     ) -> ApplyResult<bool> {
         let Some(set) = ChangeSet::new(&pipeline.plans[plan], messages) else { return Ok(false) };
         pipeline.session.queue("savepoint change", &[])?;
-        let is_applied = match self.run_set(pipeline, plan, &set).await {
+        let applied = self.run_set(pipeline, plan, &set).await;
+        let is_applied = match applied.map_err(|error| pipeline.limit_retries(error)) {
             Ok(()) => true,
             Err(ChangeError::Transaction(error)) => return Err(error),
             Err(ChangeError::Row { .. }) => false,

@@ -221,7 +221,8 @@ impl Resolver {
         plans: PlanAge,
     ) -> ApplyResult<bool> {
         pipeline.session.queue("savepoint change", &[])?;
-        match self.apply_message(pipeline, catalog, raw).await {
+        let applied = self.apply_message(pipeline, catalog, raw).await;
+        match applied.map_err(|error| pipeline.limit_retries(error)) {
             Ok(()) => {}
             Err(ChangeError::Transaction(error)) => return Err(error),
             Err(ChangeError::Row { sqlstate, .. })

@@ -40,9 +40,11 @@ impl Resolver {
         let failed = match done {
             Ok(()) => None,
             Err(ChangeError::Row { reason, .. }) => Some(reason),
-            // Another session holds a lock. The requester tries again.
+            // Another session holds a lock, or the cause is outside this node. The requester tries again.
             Err(ChangeError::Transaction(ApplyError::Failed(failure)))
-                if failure.is_transient() && matches!(retry.asked, RetryTarget::Resolution(_)) =>
+                if failure.is_transient()
+                    && (!failure.is_local_condition()
+                        || matches!(retry.asked, RetryTarget::Resolution(_))) =>
             {
                 Some(failure.text())
             }

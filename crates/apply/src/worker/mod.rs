@@ -19,6 +19,7 @@ use crate::failure::{ApplyError, ApplyResult, Failure};
 use crate::fast_path::FastPath;
 use crate::fast_path::streaming::is_unfinished;
 use crate::input::Input;
+use crate::pipeline::retry_limit::RetryLimit;
 use crate::pipeline::{Pipeline, connect};
 use crate::row_by_row::{AttemptOutcome, Constraints, PlanAge, Resolver};
 use crate::runs::{Offer, RunWriter};
@@ -85,6 +86,10 @@ impl<'a> ApplyWorker<'a> {
         self.pipeline.applied_any()
     }
 
+    pub(crate) fn retry_limit(&mut self) -> &mut RetryLimit {
+        &mut self.pipeline.retry_limit
+    }
+
     /// Sends the collected run, and waits until nothing is in flight.
     async fn flush(&mut self) -> ApplyResult<()> {
         self.runs.send(&mut self.pipeline).await?;
@@ -114,17 +119,18 @@ impl<'a> ApplyWorker<'a> {
     /// transaction is the first that is not applied.
     async fn handle_failure(&mut self, failure: Failure) -> ApplyResult<()> {
         let skipped = self.runs.last_skipped();
+        let must_wait = failure.must_wait() && !self.pipeline.exceeds_retry_limit(&failure);
         if skipped > self.recent.node.applied.visible().get(self.source.origin)
             || failure.run
                 && !self.runs.mode().is_ungrouped(failure.commit_lsn)
-                && failure.may_be_due_to_grouping()
+                && (!must_wait || failure.is_lock_wait())
         {
             let through = self.pipeline.input.sent().max(skipped);
             self.recover().await?;
             self.runs.mode().ungroup_through(through);
             return Ok(());
         }
-        if failure.must_wait() {
+        if must_wait {
             return Err(ApplyError::Failed(Box::new(failure)));
         }
         if failure.run && !failure.is_conflict() && self.runs.mode().run_failed() {

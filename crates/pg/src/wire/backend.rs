@@ -72,6 +72,8 @@ pub struct ServerError {
     pub data_type: Option<String>,
     /// The constraint it is about.
     pub constraint: Option<String>,
+    /// The function in the server's source code that reported it.
+    pub routine: Option<String>,
 }
 
 impl ServerError {
@@ -96,6 +98,7 @@ impl ServerError {
                 b'c' => error.column = Some(text()),
                 b'd' => error.data_type = Some(text()),
                 b'n' => error.constraint = Some(text()),
+                b'R' => error.routine = Some(text()),
                 _ => {}
             }
             rest = after.get(end + 1..).unwrap_or_default();
@@ -140,6 +143,7 @@ impl From<&tokio_postgres::error::DbError> for ServerError {
             column: owned(error.column()),
             data_type: owned(error.datatype()),
             constraint: owned(error.constraint()),
+            routine: owned(error.routine()),
         }
     }
 }

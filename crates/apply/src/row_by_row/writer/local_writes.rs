@@ -5,9 +5,8 @@
 //! remote transaction is applied.
 
 use synapsedb_core::change::Value;
-use synapsedb_replica::server_errors::is_transient;
 
-use crate::failure::{ApplyError, ApplyResult, Cause, ChangeResult};
+use crate::failure::{ApplyError, ApplyResult, Cause, ChangeResult, Failure};
 use crate::pipeline::{Pipeline, connect};
 use crate::plan::shape::{RowChange, Shape};
 use crate::row_by_row::reader::LocalRow;
@@ -133,16 +132,16 @@ impl LocalWrites {
                 match session.run(&statement.sql, &statement.parameters()).await? {
                     Ok(result) if result.affected > 0 => continue,
                     Ok(_) => {}
-                    Err(error) if is_transient(&error.sqlstate) => {
-                        return Err(ApplyError::failed(
-                            pipeline.input.current(),
-                            Cause::Server(error.into()),
-                        ));
-                    }
                     Err(error) => {
+                        let failure =
+                            Failure::new(pipeline.input.current(), Cause::Server(error.into()));
+                        if failure.is_transient() && !pipeline.exceeds_retry_limit(&failure) {
+                            return Err(ApplyError::Failed(Box::new(failure)));
+                        }
                         tracing::warn!(
-                            "could not commit a local write to resolve a conflict; the later write wins: {error}"
-                        )
+                            "could not commit a local write to resolve a conflict; the later write wins: {}",
+                            failure.text()
+                        );
                     }
                 }
                 break;
