@@ -1,11 +1,13 @@
 //! The interface through which the router uses additional databases.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::database::DatabaseId;
+use synapsedb_core::database::lag::NodeLags;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::DatabaseCommand;
 
@@ -32,6 +34,9 @@ pub trait DatabaseService: Send + Sync {
 
     /// Whether the database is known not to be replicated.
     fn is_local(&self, name: &str) -> bool;
+
+    /// The replication lag in each active additional database, by name.
+    fn lags(&self) -> Arc<BTreeMap<String, NodeLags>>;
 
     /// Waits for a limited time until a new or suspended database on `node` is replicated.
     fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission>;

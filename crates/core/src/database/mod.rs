@@ -2,6 +2,7 @@
 
 pub mod capacity;
 pub mod commits;
+pub mod lag;
 pub mod reconcile;
 mod registry;
 #[cfg(test)]

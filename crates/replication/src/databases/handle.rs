@@ -1,5 +1,6 @@
 //! The interface of the component.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use synapsedb_cluster::replication_service::{
     OutcomeQuery, Position, PositionError, ReplicationService,
 };
 use synapsedb_cluster::transaction_service::TransactionService;
+use synapsedb_core::database::lag::NodeLags;
 use synapsedb_core::database::reconcile::Phase;
 use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::{Epoch, NodeId};
@@ -48,6 +50,11 @@ impl Handle {
     /// The replication of each database that is active on this node.
     pub fn active(&self) -> Vec<monitoring::Handle> {
         self.0.active()
+    }
+
+    /// A member's greatest lag in any database, in milliseconds; 0 while no additional database is active.
+    pub fn greatest_lag_ms(&self, node: NodeId) -> u64 {
+        self.0.lags.lock().greatest.get(&node).copied().unwrap_or(0)
     }
 
     /// See [`ArchiveHold`].
@@ -136,6 +143,10 @@ impl DatabaseService for Handle {
                 .last_survey()
                 .named(name)
                 .is_some_and(|found| found.local.phase == Phase::Local)
+    }
+
+    fn lags(&self) -> Arc<BTreeMap<String, NodeLags>> {
+        self.0.lags.lock().by_name.clone()
     }
 
     fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission> {

@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::entry::{Entry, Hold, Holder, InUse, Instance};
+use super::lag::Lags;
 use super::survey::{Observed, Survey};
 use crate::lifecycle::catalog::ServerDatabase;
 use crate::monitoring;
@@ -54,6 +55,7 @@ pub(super) struct Manager {
     pub(super) entries: Mutex<BTreeMap<DatabaseId, Arc<Entry>>>,
     pub(super) survey: watch::Sender<Arc<Survey>>,
     pub(super) limits: Mutex<Vec<Limit>>,
+    pub(super) lags: Mutex<Lags>,
     /// Locked from the check of the limits until a database counts as active.
     pub(super) resuming: tokio::sync::Mutex<()>,
     /// What the archiver has read; absent unless this node archives.

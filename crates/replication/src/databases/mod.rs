@@ -3,7 +3,8 @@
 //! **Runs on:** every node; only the Raft leader suspends. **Invariant:** the slot of a database never passes a change
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
-//! **Layers:** `entry` · `survey` ← `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
+//! **Layers:** `entry` · `lag` · `survey` ←
+//! `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
 //! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
 //! `handle` · `suspension` ← `api` · `reseed` · `task`
 
@@ -16,6 +17,7 @@ mod contents;
 mod entry;
 mod handle;
 mod instances;
+mod lag;
 mod metrics;
 mod positions;
 mod reopening;
@@ -56,6 +58,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
         entries: Mutex::default(),
         survey: watch::Sender::default(),
         limits: Mutex::default(),
+        lags: Mutex::default(),
         resuming: tokio::sync::Mutex::default(),
         archived: Mutex::default(),
         wake: Notify::new(),

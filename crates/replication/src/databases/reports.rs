@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::archive_hold;
 use super::entry::{Entry, Instance};
 use super::instances::{IDLE_MIN, Manager, POLL, WAIT_MAX};
+use super::lag::{LagMonitor, Lags};
 
 const SERVICE: &str = "databases.report";
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -54,19 +55,27 @@ pub(super) fn serve(manager: &Arc<Manager>) {
 pub(super) async fn run(manager: &Arc<Manager>) {
     let (mut states, mut active) =
         (manager.cluster.raft.watch(), BTreeMap::<DatabaseId, Activity>::new());
+    let mut lag = LagMonitor::default();
     loop {
-        let ids: Vec<_> = states.borrow_and_update().databases.active().collect();
+        let state = Arc::clone(&states.borrow_and_update());
+        let ids: Vec<_> = state.databases.active().collect();
+        lag.prune(&state);
         for id in active.keys().filter(|id| !ids.contains(id)) {
             manager.entry(*id).is_ready.store(false, Ordering::Relaxed);
         }
         active.retain(|id, _| ids.contains(id));
         if ids.is_empty() {
+            *manager.lags.lock() = Lags::default();
             if states.changed().await.is_err() {
                 sleep(INTERVAL).await;
             }
             continue;
         }
         let (reports, mut pause) = (collect(manager).await, INTERVAL);
+        let lags = lag.measure(&state, &manager.cluster.gossip.view(), |id, node| {
+            reports.get(&node)?.1.get(&id)?.facts.as_ref()
+        });
+        *manager.lags.lock() = lags;
         for id in ids {
             let (entry, activity) = (
                 manager.entry(id),

@@ -42,7 +42,7 @@ pub(crate) async fn find(
     let positions = routes.query_positions(&reading.database).await;
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
-            let mut others = routes.readers_but(address.node);
+            let mut others = routes.readers_but(address.node, &reading.database);
             others.retain(|other| routes.check_sound(reading, other.node).is_ok());
             (address, others)
         }

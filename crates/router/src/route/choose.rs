@@ -168,10 +168,18 @@ pub fn choose(endpoint: Endpoint, state: &ClusterState, view: &View, own: NodeId
 /// The nodes of `targets` that show what is older than `lag_max_ms`, with how old it is: they are not read from while
 /// another one is nearer. If all are so far behind, none is in it; 0 stands for no bound.
 pub fn behind(targets: &[Target], view: &View, lag_max_ms: u64) -> Vec<(NodeId, u64)> {
-    let lag_ms = |node: NodeId| {
+    lagging(targets, lag_max_ms, |node| {
         let facts = view.members.get(&node).and_then(|member| member.facts.as_ref());
         facts.map_or(0, |facts| facts.lag_ms)
-    };
+    })
+}
+
+/// Like [`behind`], for the lags of any database.
+pub fn lagging(
+    targets: &[Target],
+    lag_max_ms: u64,
+    lag_ms: impl Fn(NodeId) -> u64,
+) -> Vec<(NodeId, u64)> {
     let lags = targets.iter().map(|target| (target.node, lag_ms(target.node)));
     let behind: Vec<_> = lags.filter(|(_, lag_ms)| *lag_ms > lag_max_ms).collect();
     let any_is_nearer = behind.len() < targets.len();

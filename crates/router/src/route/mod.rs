@@ -17,8 +17,9 @@ use crate::servers::connect_error::ConnectError;
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{EndRequest, SessionEntry};
-use choose::{RouteError, Target, behind, choose, hears_majority};
+use choose::{RouteError, Target, choose, hears_majority};
 use cluster::Cluster;
+use lagging::LaggingNodes;
 use positions::PositionPollers;
 use token::ReadState;
 
@@ -28,6 +29,7 @@ pub(crate) mod cluster;
 pub(crate) mod connect;
 pub(crate) mod default_scopes;
 pub(crate) mod effect_catalogs;
+mod lagging;
 pub(crate) mod permit;
 pub(crate) mod positions;
 pub(crate) mod schema_version;
@@ -57,6 +59,7 @@ pub(crate) struct Routes {
 struct RoutingTable {
     primary: Result<Rc<Address>, RouteError>,
     readers: Result<Vec<Reader>, RouteError>,
+    lagging: LaggingNodes,
     /// The shard owners other than the primary.
     owners: Vec<Rc<Address>>,
     /// Whether any node is incomplete or suspect.
@@ -65,8 +68,6 @@ struct RoutingTable {
 
 struct Reader {
     address: Rc<Address>,
-    /// It is too far behind, by so many milliseconds, and another is not.
-    behind_ms: Option<u64>,
     lent: Rc<Cell<u64>>,
     homed: Rc<Cell<u64>>,
 }
@@ -76,6 +77,7 @@ impl Routes {
         let nowhere = RoutingTable {
             primary: Err(RouteError::NoPrimary),
             readers: Err(RouteError::NoPrimary),
+            lagging: LaggingNodes::default(),
             owners: Vec::new(),
             has_defects: false,
         };
@@ -131,20 +133,21 @@ impl Routes {
             });
         }
         let is_sound = |reader: &&Reader| self.check_sound(reading, reader.address.node).is_ok();
+        let lags = |reader: &Reader| table.lagging.contains(&reading.database, reader.address.node);
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
         if (reading.consistency.keeps_home() || reading.listens)
             && !reading.leaves
             && !reading.roams
             && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_sound)
             // What it listens to is heard there and nowhere else.
-            && (home.behind_ms.is_none() || reading.listens)
+            && (!lags(home) || reading.listens)
             && self.servers.passage(home.address.node) == BreakerState::Closed
         {
             return Ok(Rc::clone(&home.address));
         }
         let rank = |reader: &&Reader| {
             let left = reading.leaves && is_home(reader);
-            let behind = reader.behind_ms.is_some();
+            let behind = lags(reader);
             let nearness = if reader.address.node == self.cluster.own { 2 } else { 1 };
             (
                 self.servers.passage(reader.address.node),
@@ -181,20 +184,18 @@ impl Routes {
     }
 
     /// The nodes that are not read from since they are too far behind, each with by how many milliseconds.
-    pub(crate) fn behind(&self) -> Vec<(NodeId, u64)> {
-        let table = self.table.borrow();
-        let readers = table.readers.as_deref().unwrap_or_default();
-        readers.iter().filter_map(|reader| Some((reader.address.node, reader.behind_ms?))).collect()
+    pub(crate) fn behind(&self, database: &str) -> Vec<(NodeId, u64)> {
+        self.table.borrow().lagging.of(database).to_vec()
     }
 
     /// The other nodes that may be read from and whose breaker is closed, the one with the least to do first.
-    pub(crate) fn readers_but(&self, node: NodeId) -> Vec<Rc<Address>> {
+    pub(crate) fn readers_but(&self, node: NodeId, database: &str) -> Vec<Rc<Address>> {
         let table = self.table.borrow();
         let Ok(readers) = &table.readers else { return Vec::new() };
         let mut others: Vec<_> =
             readers.iter().filter(|reader| reader.address.node != node).collect();
         others.retain(|reader| {
-            reader.behind_ms.is_none()
+            !table.lagging.contains(database, reader.address.node)
                 && self.servers.passage(reader.address.node) == BreakerState::Closed
         });
         others.sort_by_key(|reader| (reader.lent.get(), reader.homed.get()));
@@ -354,12 +355,13 @@ impl Routes {
             true => Err(RouteError::NoMajority),
             false => targets(Endpoint::Write).map(|targets| address(&targets[0])),
         };
-        let readers = targets(Endpoint::Read).map(|targets| {
-            let behind = behind(&targets, &view, self.servers.config().read_lag_max_ms);
-            let behind_ms = |node| behind.iter().find(|(one, _)| *one == node).map(|(_, ms)| *ms);
+        let (readers, lag_max_ms) =
+            (targets(Endpoint::Read), self.servers.config().read_lag_max_ms);
+        let lagging =
+            LaggingNodes::new(cluster, readers.as_deref().unwrap_or_default(), &view, lag_max_ms);
+        let readers = readers.map(|targets| {
             let reader = |target: &Target| Reader {
                 address: address(target),
-                behind_ms: behind_ms(target.node),
                 lent: self.servers.lent(target.node),
                 homed: self.homed(target.node),
             };
@@ -370,7 +372,7 @@ impl Routes {
         };
         let owners = state.all_owners().into_iter().filter_map(owner).collect();
         *self.table.borrow_mut() =
-            RoutingTable { primary, readers, owners, has_defects: state.has_defects() };
+            RoutingTable { primary, readers, lagging, owners, has_defects: state.has_defects() };
         let others = view.members.keys().copied().filter(|node| !state.is_any_writer(*node));
         self.servers.give_up(others.filter(|node| self.has_failed(*node)).collect());
     }

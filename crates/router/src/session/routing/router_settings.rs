@@ -164,7 +164,7 @@ impl Routing {
     /// With the nodes that are not read from.
     fn with_lagging_nodes(&self, context: &SessionContext, mut text: String) -> String {
         if context.entry.client.endpoint != Endpoint::Write {
-            for (node, ms) in context.worker.routes.behind() {
+            for (node, ms) in context.worker.routes.behind(&context.account.database) {
                 text.push_str(&format!("; node {node} is {ms} ms behind and excluded from reads"));
             }
         }
