@@ -22,7 +22,7 @@ pub struct Config {
     pub unready_ms: u64,
     /// How long after a change of the primary the next one waits, in milliseconds, unless it is down or cut off.
     pub cooldown_ms: u64,
-    /// How long a failed primary is awaited if all its possible successors are incomplete, in milliseconds.
+    /// How long a failed primary is awaited if no successor could serve any database, in milliseconds.
     pub incomplete_wait_ms: u64,
 }
 
@@ -56,6 +56,8 @@ pub struct NodeFacts {
     pub has_failed: bool,
     /// Whether a disk of it is nearly full.
     pub short_of_space: bool,
+    /// Whether it lags so far in some database that its takeover would be slow.
+    pub is_lagging: bool,
     /// The instant, on the clock of [`Facts::now_ms`], since which the first three facts are as they are.
     pub since_ms: u64,
     /// What it has applied, durably.
@@ -108,8 +110,13 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
         eligible.retain(is_complete);
     } else if !must {
         return Decision::Keep;
-    } else if !is_blocked && awaits_primary(facts, config) {
-        return Decision::NobodyEligible;
+    } else {
+        let served = |node: &NodeId| complete_databases(facts.state, *node);
+        let most = eligible.iter().map(served).max().unwrap_or(0);
+        if most == 0 && !is_blocked && awaits_primary(facts, config) {
+            return Decision::NobodyEligible;
+        }
+        eligible.retain(|node| served(node) == most);
     }
     let is_sound = |node: &NodeId| facts.state.is_sound(*node);
     if eligible.iter().any(is_sound) {
@@ -124,6 +131,10 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
         // Nobody is better off.
         return Decision::Keep;
     }
+    let is_current = |node: &NodeId| facts.nodes.get(node).is_some_and(|node| !node.is_lagging);
+    if eligible.iter().any(is_current) {
+        eligible.retain(is_current);
+    }
     most_advanced(facts, &eligible).map_or(Decision::NobodyEligible, Decision::Appoint)
 }
 
@@ -134,6 +145,11 @@ pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
         .all_owners()
         .into_iter()
         .find(|owner| !facts.state.paused && has_failed(facts, config, *owner))
+}
+
+/// The number of databases in which a node has no gap, including the main database.
+fn complete_databases(state: &ClusterState, node: NodeId) -> usize {
+    (1 + state.databases.existing.len()).saturating_sub(state.gaps.of(node).count())
 }
 
 /// Whether the failed primary may still return before an incomplete node replaces it.
@@ -250,6 +266,7 @@ mod tests {
             takes_writes: true,
             has_failed: false,
             short_of_space: false,
+            is_lagging: false,
             since_ms: 0,
             applied: vector(applied),
         }
@@ -377,6 +394,25 @@ mod tests {
         report_gap(&mut state, 3, false);
         assert_eq!(at(29_999, &state, &nodes, None), Decision::NobodyEligible);
         assert_eq!(at(30_000, &state, &nodes, None), Decision::Appoint(node(2)));
+    }
+
+    #[test]
+    fn one_database_does_not_delay_the_failover_of_another() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        let database = crate::database::DatabaseId(7);
+        state.databases.existing.insert(database, crate::database::Database::default());
+        nodes.get_mut(&node(1)).unwrap().has_failed = true;
+        nodes.get_mut(&node(2)).unwrap().is_lagging = true;
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        for number in [2, 3] {
+            let gap = Some(crate::gap::Gap { cause: String::new(), is_serving: false });
+            state.apply(&Command::SetGap { node: node(number), database, gap });
+        }
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        report_gap(&mut state, 3, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(2)));
+        report_gap(&mut state, 2, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::NobodyEligible);
     }
 
     #[test]

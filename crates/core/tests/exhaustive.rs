@@ -339,6 +339,7 @@ fn all_facts() -> Vec<failover::NodeFacts> {
                             takes_writes,
                             has_failed: !takes_writes && short_of_space,
                             short_of_space,
+                            is_lagging: false,
                             since_ms,
                             applied: applied.clone(),
                         });

@@ -84,7 +84,7 @@ async fn start(
     let replication = &data.within(|| create().map(|replication| agent.add(replication)))?;
     let databases = &data.within(|| agent.add(replication::databases::new(cluster, replication)));
     let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
-    let failover = &agent.add(failover_component(&loaded, cluster, postgres, replication)?);
+    let failover = &agent.add(new_failover(&loaded, cluster, postgres, replication, databases)?);
     let service = || Arc::new(replication.clone());
     let mut world = router::Environment::new(
         &config.router,
@@ -173,16 +173,25 @@ fn database_components(
 }
 
 /// Registers this node as a member, and replaces a failed primary.
-fn failover_component(
+fn new_failover(
     config: &AgentConfig,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
+    databases: &replication::databases::Handle,
 ) -> Result<Component<failover::Handle>> {
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
     let dir = &config.node.data_dir;
-    Ok(failover::new(config.failover.clone(), addresses, dir, cluster, postgres, replication))
+    Ok(failover::new(
+        config.failover.clone(),
+        addresses,
+        dir,
+        cluster,
+        postgres,
+        replication,
+        databases.clone(),
+    ))
 }
 
 fn deadlock_dependencies(

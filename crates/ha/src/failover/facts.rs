@@ -71,6 +71,7 @@ impl Observer {
                 takes_writes,
                 has_failed: fault.is_some(),
                 short_of_space,
+                is_lagging: false,
                 since_ms,
                 applied,
             };

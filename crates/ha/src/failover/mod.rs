@@ -47,7 +47,7 @@ pub struct Config {
     pub cooldown_ms: u64,
     /// What an incomplete node does if it must take over.
     pub incomplete: IncompletePolicy,
-    /// Under `reject`: how long a failed primary is awaited if all its possible successors are incomplete.
+    /// Under `reject`: how long a failed primary is awaited if no successor could serve any database.
     pub incomplete_wait_ms: u64,
     /// A node is reachable by another if its last heartbeat there is no older than this.
     pub reachable_age_ms: u64,
@@ -128,6 +128,8 @@ struct Environment {
     view: watch::Receiver<Arc<gossip::View>>,
     registration: watch::Receiver<Registration>,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
+    /// A member's greatest lag in any database.
+    lag_ms: Box<dyn Fn(synapsedb_core::ids::NodeId) -> u64 + Send + Sync>,
     /// Stands for election if no leader is heard.
     stand: Box<dyn Fn() + Send + Sync>,
     propose: ProposeFn,
@@ -166,6 +168,7 @@ pub fn new(
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
+    databases: replication::databases::Handle,
 ) -> Component<Handle> {
     let ClusterHandles { identity, gossip, raft, .. } = cluster;
     let (registration, learning) =
@@ -182,6 +185,7 @@ pub fn new(
         view: gossip.watch(),
         registration,
         is_leader: Box::new(move || leader.is_leader()),
+        lag_ms: Box::new(move |node| databases.greatest_lag_ms(node)),
         stand: Box::new(move || candidate.stand_for_election()),
         propose: Arc::new(move |command| {
             let raft = proposer.clone();

@@ -109,7 +109,7 @@ impl Task {
         let view = self.environment.view.borrow().clone();
         // Also those who do not lead keep looking: whoever leads next knows since when things are as they are.
         let age = self.config.reachable_age_ms;
-        let nodes = observer.look(&state, &view, self.identity.node, age, now_ms);
+        let mut nodes = observer.look(&state, &view, self.identity.node, age, now_ms);
         observer.take_news().into_iter().for_each(|news| self.environment.history.note(news));
         self.show(state.primary, state.epoch.0);
         if !(self.environment.is_leader)() {
@@ -135,6 +135,9 @@ impl Task {
         let me = self.identity.node;
         if is_just_missed && !is_reachable(me, &state, &view, me, age / 2) {
             return self.decided(true, false);
+        }
+        for (node, facts) in &mut nodes {
+            facts.is_lagging = (self.environment.lag_ms)(*node) > self.config.catch_up_ms;
         }
         let facts =
             Facts { state: &state, nodes: &nodes, changed_ms: observer.changed_ms(), now_ms };

@@ -83,6 +83,7 @@ fn start(state: ClusterState) -> Cluster {
         view: watch_view,
         registration: watch_registration,
         is_leader: Box::new(move || sees.load(Ordering::Relaxed)),
+        lag_ms: Box::new(|_| 0),
         stand: Box::new(|| {}),
         propose: Arc::new(move |command| {
             let fail = fails

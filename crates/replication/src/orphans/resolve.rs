@@ -20,11 +20,12 @@ use synapsedb_replica::server_errors;
 use synapsedb_replica::terms::changes::ChangeReader;
 use synapsedb_replica::terms::marker::Acknowledgment;
 use synapsedb_replica::terms::scan::Orphan;
+use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::clock::sql_time;
 use synapsedb_spool::{Header, Spool, SpoolError};
 use synapsedb_transactions::replay;
-use synapsedb_verification::api::sql_words;
 
+use super::gaps::{self, Postponed};
 use super::replay::Replayer;
 use super::{export, table};
 use crate::monitoring::Handle;
@@ -33,12 +34,16 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the term of a removed or reseeded node is kept: other members may still be applying its stream.
 const DEPARTED_KEPT: Duration = Duration::from_secs(90);
+/// How often an orphan that waits for a gap is examined again while this node remains incomplete.
+const POSTPONED_RECHECK: Duration = Duration::from_secs(30);
 
 /// The primary's state for an ended term.
 #[derive(Default)]
 struct Progress {
     /// The last orphan that is recorded.
     recorded: Lsn,
+    /// When the next orphan was last [`Postponed`].
+    postponed: Option<Instant>,
     /// Since when nothing remains to be resolved, and what the members must have applied before the term is pruned.
     finished: Option<(Instant, VersionVector)>,
 }
@@ -49,8 +54,8 @@ struct Resolver<'a> {
     progress: BTreeMap<Epoch, Progress>,
     /// In this round, orphans are being replayed or reverted.
     needs_all_shards: bool,
-    /// In this round, a replay waits for the shards of other nodes.
-    awaits_shards: bool,
+    /// In this round, an orphan waits for the shards of other nodes or for a gap.
+    is_waiting: bool,
 }
 
 /// Resolves orphans whenever this node is the primary.
@@ -63,7 +68,7 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
         replication,
         progress: BTreeMap::new(),
         needs_all_shards: false,
-        awaits_shards: false,
+        is_waiting: false,
     };
     let mut epoch = Epoch::default();
     loop {
@@ -81,7 +86,7 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
                 .terms
                 .needs_all_shards
                 .send_replace(std::mem::take(&mut resolver.needs_all_shards));
-            if !std::mem::take(&mut resolver.awaits_shards) {
+            if !std::mem::take(&mut resolver.is_waiting) {
                 recent.terms.resolved.send_replace(applied);
             }
         }
@@ -91,9 +96,7 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
 
 impl Resolver<'_> {
     fn may_write(&self) -> bool {
-        self.recent.terms.takes_writes()
-            && !self.recent.node.is_blocked()
-            && self.recent.terms.own_orphans().is_none()
+        self.recent.terms.takes_writes() && self.recent.terms.own_orphans().is_none()
     }
 
     async fn term(&mut self, term: &Term) -> Result<()> {
@@ -128,14 +131,17 @@ impl Resolver<'_> {
             if pending.iter().any(|(_, orphan)| orphan.acknowledgment == Acknowledgment::Possible) {
                 recent.terms.needs_all_shards.send_replace(true);
                 if recent.node.has_shard_owners() {
-                    (self.needs_all_shards, self.awaits_shards) = (true, true);
+                    (self.needs_all_shards, self.is_waiting) = (true, true);
                     return Ok(());
                 }
             }
             if !pending.is_empty() {
                 let is_complete =
                     has_departed || finished_at.is_some() || self.has_applied_all(term).await;
-                self.resolve(term, &spool, &pending, is_complete).await?;
+                if !self.try_resolve(term, &spool, &pending, is_complete).await? {
+                    self.is_waiting = true;
+                    return Ok(());
+                }
             }
         }
         // Until no write can arrive that is concurrent with an orphan, conflict resolution must know the orphans.
@@ -151,6 +157,31 @@ impl Resolver<'_> {
         let applied = self.recent.node.applied.visible().get(term.node);
         let position = self.replication.position_of(term.node, POSITION_TIMEOUT).await;
         position.is_ok_and(|position| position.published <= applied)
+    }
+
+    /// Returns false if an orphan must wait until this node is complete.
+    async fn try_resolve(
+        &mut self,
+        term: &Term,
+        spool: &Spool,
+        pending: &[(Lsn, Orphan)],
+        is_complete: bool,
+    ) -> Result<bool> {
+        let postponed = self.progress.entry(term.id).or_default().postponed;
+        if self.recent.node.is_blocked()
+            && postponed.is_some_and(|at| at.elapsed() < POSTPONED_RECHECK)
+        {
+            return Ok(false);
+        }
+        let Err(error) = self.resolve(term, spool, pending, is_complete).await else {
+            return Ok(true);
+        };
+        let reason: Postponed = error.downcast()?;
+        if postponed.is_none() {
+            tracing::warn!("the orphans of node {} remain on that node: {reason}", term.node);
+        }
+        self.progress.entry(term.id).or_default().postponed = Some(Instant::now());
+        Ok(false)
     }
 
     async fn resolve(
@@ -174,13 +205,14 @@ impl Resolver<'_> {
         let last_acknowledged = pending.iter().rposition(|(_, orphan)| is_acknowledged(orphan));
         for (place, (lsn, orphan)) in pending.iter().enumerate() {
             anyhow::ensure!(self.may_write(), "this node no longer takes writes");
+            gaps::check_orphan(&self.recent.node, spool, *lsn, orphan).await?;
             let ahead = last_acknowledged.is_some_and(|last| place <= last);
             let follows_discarded = first_discarded.is_some_and(|first| first < orphan.read_before);
             let record = PendingOrphan { client: &client, term, spool, lsn: *lsn, orphan };
             let reason = match term::dispose(follows_discarded, ahead, is_complete) {
                 _ if recorded.contains_key(lsn) => None,
                 OrphanAction::Wait => break,
-                OrphanAction::Replay => record.replay(&mut replayer).await?,
+                OrphanAction::Replay => record.replay(&self.recent.node, &mut replayer).await?,
                 OrphanAction::Discard if follows_discarded => {
                     Some("it follows a discarded transaction, which it may have read".to_owned())
                 }
@@ -244,7 +276,7 @@ struct PendingOrphan<'a> {
 
 impl PendingOrphan<'_> {
     /// Replays the orphan and records it, or returns why it conflicts.
-    async fn replay(&self, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
+    async fn replay(&self, node: &ThisNode, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
         let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;
         replayer.prepare(&header).await?;
         self.client.batch_execute("begin; select synapsedb.lock_all_shards()").await?;
@@ -257,7 +289,7 @@ impl PendingOrphan<'_> {
             Err(error) if is_transient(&error) => Err(error),
             Err(conflict) => {
                 self.client.batch_execute("rollback").await?;
-                Ok(Some(sql_words(&conflict)))
+                Ok(Some(gaps::check_conflict(node, conflict)?))
             }
         }
     }

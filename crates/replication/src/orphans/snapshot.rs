@@ -24,6 +24,7 @@ use synapsedb_verification::api::sql_words;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::error::SqlState;
 
+use super::gaps;
 use super::table::{self, Table};
 use crate::monitoring::Handle;
 
@@ -125,7 +126,7 @@ async fn session(
     let OpenRequest { tables, contains } = stream.receive_json().await?;
     let (here, peer) = (recent.node.identity.node, stream.peer);
     ensure!(recent.terms.takes_writes(), "node {here} does not take writes yet");
-    ensure!(!recent.node.is_blocked(), "the primary, node {here}, is incomplete");
+    tables.iter().try_for_each(|table| gaps::check_table(&recent.node, table))?;
     let mut resolved = recent.terms.resolved.subscribe();
     let caught_up = async {
         replication
@@ -141,7 +142,9 @@ async fn session(
     let position = begin(recent, replication, &client, tables).await?;
     stream.send_json(&Ok::<_, String>(position)).await?;
     loop {
-        let read = stream.receive_json().await?;
+        let read: ReadRequest = stream.receive_json().await?;
+        // The catch-up may have added gaps.
+        gaps::check_table(&recent.node, &read.table)?;
         send_rows(&client, stream, &read).await?;
     }
 }

@@ -110,6 +110,7 @@ impl Detector {
                 takes_writes: heartbeat.is_ready,
                 has_failed: false,
                 short_of_space: false,
+                is_lagging: false,
                 since_ms: self
                     .facts
                     .get(node)
