@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::commands;
 use super::entry::Entry;
-use super::instances::{Manager, POLL, Shortage, WAIT_MAX, is_unknown_service};
+use super::instances::{Manager, POLL, Shortage, TURN_WAIT, WAIT_MAX, is_unknown_service};
 
 const SERVICE: &str = "databases.admit";
 /// How long a client waits for another database to be suspended.
@@ -31,7 +31,8 @@ pub(super) async fn admit(manager: &Manager, node: NodeId, name: &str) -> Admiss
     let admission = if node == manager.here() || known.is_some_and(|id| manager.is_active(id)) {
         decide(manager, name).await
     } else {
-        let limit = ROOM_WAIT + if known.is_some() { WAIT_MAX } else { commands::TIMEOUT };
+        let limit =
+            ROOM_WAIT + TURN_WAIT + if known.is_some() { WAIT_MAX } else { commands::TIMEOUT };
         match manager.cluster.peers.call_json(node, SERVICE, name, limit).await {
             Ok(admission) => admission,
             Err(_) if known.is_some() => decide(manager, name).await,

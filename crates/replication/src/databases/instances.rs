@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -36,6 +37,11 @@ pub(super) const POLL: Duration = Duration::from_millis(20);
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Replaces `replication.database_idle_ms` while many databases are active.
 pub(super) const IDLE_MIN: Duration = Duration::from_secs(2);
+/// How many databases may be starting before another must wait, unless transactions depend on it. A commit in a
+/// database that is slow to start delays the commits of all databases.
+pub(super) const STARTING_MAX: usize = 3;
+/// How long a client waits for other databases to start. Its database is then resumed regardless.
+pub(super) const TURN_WAIT: Duration = Duration::from_secs(60);
 
 /// Adds the components other than replication that run for each active database.
 pub type ComponentFactory = Box<
@@ -171,18 +177,37 @@ impl Manager {
         self.state().databases.active().any(|active| active == id)
     }
 
-    /// Has all nodes resume a database. Fails with [`Shortage`] if this server has no room for it.
+    /// The number of active databases that are not ready for clients yet.
+    pub(super) fn starting(&self) -> usize {
+        let is_starting = |id: &DatabaseId| !self.entry(*id).is_ready.load(Ordering::Relaxed);
+        self.state().databases.active().filter(is_starting).count()
+    }
+
+    /// Has all nodes resume a database; for a client, only once few others are starting. Fails with [`Shortage`] if
+    /// this server has no room for it.
     pub(super) async fn resume(&self, id: DatabaseId, demand: Demand) -> Result<()> {
-        if self.is_active(id) {
-            return Ok(());
-        }
-        let _resuming =
-            timeout(WAIT_MAX, self.resuming.lock()).await.context("Raft does not respond")?;
-        if !self.is_active(id) {
+        let started = Instant::now();
+        while !self.is_active(id) {
+            let resuming =
+                timeout(WAIT_MAX, self.resuming.lock()).await.context("Raft does not respond")?;
+            if self.is_active(id) {
+                break;
+            }
             if let Some(shortage) = self.shortage(self.state().databases.active().count(), demand) {
                 bail!(Shortage(shortage));
             }
-            self.propose(id, Change::Resume).await?;
+            let starting = self.starting();
+            if demand == Demand::Agent || starting < STARTING_MAX || started.elapsed() > TURN_WAIT {
+                if self.propose(id, Change::Resume).await? && demand == Demand::Client {
+                    tracing::info!(
+                        "resuming database \"{}\" for a client; {starting} others are starting",
+                        self.name_of(id)
+                    );
+                }
+                break;
+            }
+            drop(resuming);
+            sleep(2 * POLL).await;
         }
         Ok(())
     }

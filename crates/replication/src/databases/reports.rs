@@ -164,8 +164,10 @@ fn evaluate(
             facts(node).map(|facts| (*node, (facts.received.clone(), facts.applied.clone())))
         })
         .collect();
-    let has_waited = activity.since.elapsed()
-        > if state.primary.as_ref().and_then(facts).is_some() { 2 * IDLE_MIN } else { WAIT_MAX };
+    // Without a majority, a client's first commit would wait, and delay the commits of all other databases.
+    let can_commit = state.primary.as_ref().and_then(facts).is_some()
+        && 2 * members.iter().filter_map(facts).count() > members.len();
+    let has_waited = activity.since.elapsed() > if can_commit { 2 * IDLE_MIN } else { WAIT_MAX };
     let can_route = !manager.node().is_up(manager.here())
         || entry
             .instance()

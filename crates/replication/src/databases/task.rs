@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::entry::{Announcement, Entry};
-use super::instances::{IDLE_MIN, Manager, Shortage, WAIT_MAX};
+use super::instances::{IDLE_MIN, Manager, STARTING_MAX, Shortage, WAIT_MAX};
 use super::survey::{Observed, Survey, read_limits};
 use super::{steps, suspension};
 use crate::lifecycle::removal;
@@ -257,6 +257,8 @@ impl Reconciler<'_> {
             .lock()
             .scanned
             .is_some_and(|scanned| wal.bytes_since(scanned) < SLOT_LAG_BYTES / 64);
+        // Unpublished commits of this node cannot wait: they may be delaying the commits of all databases.
+        let must_wait = has_work && !is_dirty && self.manager.starting() >= STARTING_MAX;
         let mut state = entry.state.lock();
         if !has_work && !state.is_parked && found.confirmed.is_some() {
             state.is_parked =
@@ -264,8 +266,8 @@ impl Reconciler<'_> {
             return (state.is_parked && is_dirty).then_some(Operation::Park);
         }
         if has_work || is_dirty {
-            let is_due =
-                self.resumed.elapsed() >= if is_crowded { IDLE_MIN } else { INTERVAL / 10 };
+            let is_due = !must_wait
+                && self.resumed.elapsed() >= if is_crowded { IDLE_MIN } else { INTERVAL / 10 };
             return is_due.then(|| {
                 self.resumed = Instant::now();
                 Operation::Resume
