@@ -121,6 +121,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has discarded transactions that may have been acknowledged"
           manual: docs/monitoring.md#unresolvedorphans
+      - alert: TransactionIdAgeHigh
+        expr: "synapsedb_postgres_xid_age > clamp_max(2 * synapsedb_postgres_freeze_max_age, 1.5e9)"
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Vacuum on {{ $labels.node }} is not freezing old transaction IDs"
+          manual: docs/monitoring.md#transactionidagehigh
       - alert: ClockIsOff
         expr: "increase(synapsedb_replication_clock_skew_waits_total[5m]) > 0"
         for: 1m

@@ -21,6 +21,7 @@ MINUTES = 3000
 ZERO, ONE = f"0x{MINUTES}", f"1x{MINUTES}"
 
 PREPARED_AGE = "synapsedb_transactions_oldest_prepared_seconds,kind='global'"
+XID_AGE, FREEZE_AGE = "synapsedb_postgres_xid_age", "synapsedb_postgres_freeze_max_age"
 
 PER_NODE = {
     "up": ONE,
@@ -42,6 +43,8 @@ PER_NODE = {
     "synapsedb_orphans_unresolved": ZERO,
     "synapsedb_schema_differing_objects": ZERO,
     PREPARED_AGE: ZERO,
+    XID_AGE: f"250000000x{MINUTES}",
+    FREEZE_AGE: f"200000000x{MINUTES}",
     "synapsedb_deadlock_victims_total": ZERO,
     "synapsedb_backup_archive_failing": ZERO,
     "synapsedb_backup_failed_total": ZERO,
@@ -113,6 +116,13 @@ SCENARIOS = [
     fault("NodesDiffer", "synapsedb_replication_verify_differences_total", RISES),
     fault("SchemaDrift", "synapsedb_schema_differing_objects", RISES),
     fault("UnresolvedOrphans", "synapsedb_orphans_unresolved", RISES),
+    fault("TransactionIdAgeHigh", XID_AGE, "390000000+1000000x100"),
+    Scenario("a raised freeze age", {series(XID_AGE): "1100000000x100", series(FREEZE_AGE): "1000000000x100"}),
+    Scenario(
+        "wraparound is near despite a raised freeze age",
+        {series(XID_AGE): "1600000000x100", series(FREEZE_AGE): "1000000000x100"},
+        "TransactionIdAgeHigh",
+    ),
     fault("ClockIsOff", "synapsedb_replication_clock_skew_waits_total", COUNTS),
     fault("QuorumLost", "synapsedb_replication_durability_quorum_lost", RISES),
     fault("DurabilityDegraded", "synapsedb_replication_durability_degraded", RISES),

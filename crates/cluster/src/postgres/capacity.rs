@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use synapsedb_pg::client::connect;
+use synapsedb_pg::client::{Client, connect};
 use tokio::sync::watch;
 
-use super::{Config, Handle, Mode};
+use super::{Config, Handle, Mode, xid_age};
 use crate::runtime::tasks::Shutdown;
 
 /// The default `max_prepared_transactions`, as a multiple of `max_connections`. Every node prepares the transactions of
@@ -27,11 +27,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// # Errors
 /// The server cannot be queried.
 pub async fn warnings(config: &Config) -> Result<Vec<String>> {
-    query(config, &super::target(config)?).await
+    query(config, &connect(&super::target(config)?.named("synapsedb capacity")).await?).await
 }
 
-async fn query(config: &Config, target: &synapsedb_pg::Config) -> Result<Vec<String>> {
-    let client = connect(&target.named("synapsedb capacity")).await?;
+async fn query(config: &Config, client: &Client) -> Result<Vec<String>> {
     let (minimum, per_connection) =
         (i64::from(config.prepared_transactions_min), i64::from(PREPARED_PER_CONNECTION));
     let rows = client.query(include_str!("capacity.sql"), &[&minimum, &per_connection]).await?;
@@ -53,18 +52,26 @@ async fn query(config: &Config, target: &synapsedb_pg::Config) -> Result<Vec<Str
     Ok(warnings.collect())
 }
 
-async fn status_warnings(config: &Config, target: &synapsedb_pg::Config) -> Result<Vec<String>> {
-    let warnings = query(config, target).await?;
+/// Updates `ages`, and returns the warnings for the status.
+async fn check(
+    config: &Config,
+    target: &synapsedb_pg::Config,
+    ages: &xid_age::Metrics,
+) -> Result<Vec<String>> {
+    let client = connect(&target.named("synapsedb capacity")).await?;
+    ages.set(&xid_age::read(&client).await?);
+    let warnings = query(config, &client).await?;
     let is_off =
         warnings.iter().any(|warning| warning.starts_with("max_prepared_transactions is 0,"));
     Ok(if is_off { Vec::new() } else { warnings })
 }
 
-/// Keeps `warnings` up to date until `stop` is canceled.
+/// Keeps `warnings` and `ages` up to date until `stop` is canceled.
 pub(super) async fn monitor(
     config: Config,
     server: Handle,
     warnings: watch::Sender<Vec<String>>,
+    ages: xid_age::Metrics,
     stop: Shutdown,
 ) -> Result<()> {
     let mut health = server.health();
@@ -73,7 +80,7 @@ pub(super) async fn monitor(
             let mut pause = CHECK_INTERVAL;
             let is_ready = health.borrow_and_update().is_ready();
             if is_ready {
-                match status_warnings(&config, &server.local).await {
+                match check(&config, &server.local, &ages).await {
                     Ok(found) => drop(warnings.send_replace(found)),
                     Err(error) => {
                         tracing::debug!("could not check the limits of the server: {error:#}");

@@ -25,6 +25,7 @@ pub mod settings;
 mod task;
 mod trusted_login;
 pub mod upgrade;
+pub mod xid_age;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -380,6 +381,7 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
     let (sender, health) = watch::channel(health);
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
+    let ages = xid_age::Metrics::register(&mut registry);
     let role = Arc::from(config.role.as_str());
     let handle = Handle {
         mode: config.mode,
@@ -401,7 +403,9 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
             |stop| encryption::monitor(config, handle, warn_tls, stop)
         })
         .with_task("postgres", |stop| task.run(stop))
-        .with_task("postgres capacity", |stop| capacity::monitor(config, monitored, warn, stop))
+        .with_task("postgres capacity", |stop| {
+            capacity::monitor(config, monitored, warn, ages, stop)
+        })
         .with_warnings("postgres", move || {
             [warnings.borrow().clone(), tls_warnings.borrow().clone()].concat()
         })

@@ -87,6 +87,24 @@ pub struct ServerFacts {
     pub default_password_role: Option<String>,
     /// Whether a rule of `pg_hba.conf` admits remote clients without authentication.
     pub trusts_network: bool,
+    /// Agents of earlier releases do not report these ages.
+    pub xid_ages: XidAges,
+}
+
+/// The ages of a server's oldest transaction IDs, in transactions.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct XidAges {
+    /// The database with the oldest unfrozen transaction ID.
+    pub database: String,
+    /// The age of its `datfrozenxid`.
+    pub database_age: i64,
+    /// The replication slot that retains the oldest transaction ID.
+    pub slot: Option<String>,
+    /// The age of its `xmin` or `catalog_xmin`.
+    pub slot_age: i64,
+    /// `autovacuum_freeze_max_age`.
+    pub freeze_max_age: i64,
 }
 
 /// The backups as one node sees them.

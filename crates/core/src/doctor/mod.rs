@@ -5,5 +5,5 @@
 mod facts;
 mod rules;
 
-pub use facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts};
+pub use facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts, XidAges};
 pub use rules::{Finding, Severity, examine};

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts};
+use super::facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts, XidAges};
 use crate::ids::NodeId;
 use Severity::{Critical, Warning};
 
@@ -12,6 +12,8 @@ const MEMORY_MIN_MB: u64 = 3_600;
 const SPARE_CONNECTIONS: u64 = 40;
 /// The files that an agent of an earlier release needs in addition to its clients' connections.
 const SPARE_FILES: u64 = 1_024;
+/// PostgreSQL refuses to write at a transaction ID age of about 2.1 billion.
+const XID_AGE_CRITICAL: i64 = 1_500_000_000;
 
 /// The urgency of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,6 +76,7 @@ pub fn examine(cluster: &ClusterFacts) -> Vec<Finding> {
         match &node.server {
             Some(server) => {
                 report.server(node, server);
+                report.wraparound(&server.xid_ages);
                 report.memory(*id, node, server);
             }
             None => report.add(
@@ -336,6 +339,33 @@ impl Report<'_> {
         }
     }
 
+    fn wraparound(&mut self, ages: &XidAges) {
+        let XidAges { database, database_age, slot_age, freeze_max_age, .. } = ages;
+        if *database_age > freeze_max_age.saturating_mul(2).min(XID_AGE_CRITICAL) {
+            let message = format!(
+                "the oldest unfrozen transaction ID in database \"{database}\" is {database_age} transactions old \
+                 (autovacuum_freeze_max_age is {freeze_max_age})"
+            );
+            let severity = if *database_age > XID_AGE_CRITICAL { Critical } else { Warning };
+            let command = "vacuumdb --all  # on the node's own port, after ending old transactions";
+            self.add(severity, "wraparound", &message, command);
+        }
+        if let Some(slot) = &ages.slot
+            && *slot_age > XID_AGE_CRITICAL.min(*freeze_max_age)
+        {
+            let message = format!(
+                "replication slot \"{slot}\" prevents freezing: its transaction ID is {slot_age} transactions old"
+            );
+            let command = match slot.starts_with("synapsedb_") {
+                true => "synapsedb status  # and end old transactions; do not drop the slot",
+                false => {
+                    "psql -c 'TABLE pg_replication_slots'  # on the node's own port; consume or drop the slot"
+                }
+            };
+            self.add(Warning, "wraparound", &message, command);
+        }
+    }
+
     fn memory(&mut self, id: NodeId, node: &NodeFacts, server: &ServerFacts) {
         let Some(memory) = self.memory_mb(server) else {
             return self.add(
@@ -422,6 +452,27 @@ mod tests {
     #[test]
     fn the_recommended_setup_has_no_findings() {
         assert_eq!(examine(&production()), []);
+    }
+
+    #[test]
+    fn transaction_id_age_is_judged_against_the_freeze_age() {
+        let severities = |millions: [i64; 3]| {
+            let [database_age, slot_age, freeze_max_age] = millions.map(|age| age * 1_000_000);
+            let (mut cluster, slot) = (production(), Some("stale".to_owned()));
+            cluster.nodes.values_mut().next().unwrap().server.as_mut().unwrap().xid_ages =
+                XidAges {
+                    database: "shop".to_owned(),
+                    database_age,
+                    slot,
+                    slot_age,
+                    freeze_max_age,
+                };
+            examine(&cluster).iter().map(|found| found.severity).collect::<Vec<_>>()
+        };
+        assert_eq!(severities([400, 200, 200]), []);
+        assert_eq!(severities([401, 0, 200]), [Warning]);
+        assert_eq!(severities([201, 201, 200]), [Warning]);
+        assert_eq!(severities([1_501, 1_501, 2_000]), [Critical, Warning]);
     }
 
     #[test]

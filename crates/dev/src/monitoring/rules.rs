@@ -159,6 +159,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "TransactionIdAgeHigh",
+        watched: "synapsedb_postgres_xid_age",
+        condition: "> clamp_max(2 * synapsedb_postgres_freeze_max_age, 1.5e9)",
+        lasting: "10m",
+        severity: "critical",
+        summary: "Vacuum on {{ $labels.node }} is not freezing old transaction IDs",
+        quiet: "",
+    },
+    Alert {
         name: "ClockIsOff",
         watched: "increase(synapsedb_replication_clock_skew_waits_total[5m])",
         condition: "> 0",

@@ -135,6 +135,7 @@ async fn of_server(server: &postgres::Handle) -> Result<ServerFacts> {
         max_connections: number(3),
         disabled_safeguards: row.get(4),
         trusts_network: row.get(5),
+        xid_ages: postgres::xid_age::read(&client).await?,
         default_password_role: has_default_password.then(|| server.role().to_owned()),
     })
 }
