@@ -89,6 +89,26 @@ async fn the_documented_procedure_leaves_a_standalone_server() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_cleanup_leaves_no_slot() {
+    let cluster = cluster(2).await;
+    let node = cluster.node(2);
+    crate::databases::create_shop(&cluster).await;
+    cluster.command(&["backup", "now", "--node", "2"]);
+    let archive = "select active from pg_replication_slots where slot_name = 'synapsedb_archive'";
+    await_rows(node.server(), archive, &["t"]).await;
+    // The event triggers cannot be dropped.
+    let blocker = node.agent_server().session().await;
+    blocker.rows("begin; lock table pg_event_trigger in share mode").await.unwrap();
+    cluster.command(&["node", "part", "2", "--timeout", "120"]);
+    eventually("the agent has stopped", NOTICED, async || {
+        node.ended().map(drop).ok_or_else(|| node.log_tail())
+    })
+    .await;
+    assert!(node.log().contains("could not remove all cluster settings"), "{}", node.log_tail());
+    assert_eq!(node.pgdata().join("pg_replslot").read_dir().unwrap().count(), 0);
+}
+
 /// Creates the schema, writes on every node, and waits until `kept` has everything.
 async fn fill(cluster: &Cluster, kept: &Node, database: &str) {
     cluster.write_endpoint().in_database(database).sql(SCHEMA).await;

@@ -65,13 +65,18 @@ async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
     settings::lift(&client).await?;
     // No decision reaches this server any more. The other nodes finish these transactions without it.
     prepared::roll_back_global(&this.postgres.local()).await?;
+    // The slots come first: a database that is locked or refuses connections must not leave any of them behind.
+    let main = origin_name(this.database(), this.identity.node, this.identity.incarnation);
+    for row in client.query(include_str!("sql/own_slots.sql"), &[&main, &ARCHIVE_SLOT]).await? {
+        drop_slot(&client, row.get(0)).await?;
+    }
     for database in ServerDatabase::all(&this.postgres.local()).await? {
         uninstall(this, &database).await?;
     }
     while !dropped(client.query(include_str!("sql/drop_origins.sql"), &[]).await)? {
         tokio::time::sleep(PAUSE).await;
     }
-    drop_slot(&client, ARCHIVE_SLOT).await
+    Ok(())
 }
 
 /// Removes the event triggers, the publication and the slot of one database.
