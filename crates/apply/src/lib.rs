@@ -31,6 +31,6 @@ mod task;
 mod truncate;
 mod worker;
 
-pub use progress::settle_progress;
+pub use progress::{aborts_advance_progress, settle_progress, verify_progress};
 pub use source::Source;
 pub use task::run;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::failure::Failure;
 use crate::pipeline::blockers::{BlockerWatch, Waiter};
 use crate::pipeline::retry_limit::RetryLimit;
-use crate::progress::settle_progress;
+use crate::progress::{record_periodically, settle_progress};
 use crate::source::Source;
 use crate::worker::ApplyWorker;
 
@@ -29,7 +29,10 @@ const PENDING_DDL_RECHECK: Duration = Duration::from_secs(20);
 /// # Errors
 /// The connection is lost, or the spool cannot be read.
 pub async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible> {
-    let Err(error) = apply(&recent, &source).await;
+    let Err(error) = tokio::select! {
+        ended = apply(&recent, &source) => ended,
+        never = record_periodically(&recent.node, &source) => match never {},
+    };
     let (node, applied) = (&recent.node, recent.node.applied.visible().get(source.origin));
     let received = *source.spool.tail_watch().borrow();
     if received > applied {

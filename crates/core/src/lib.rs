@@ -41,6 +41,7 @@ pub mod link;
 pub mod lsn;
 pub mod outcome;
 pub mod policy;
+pub mod progress;
 pub mod readiness;
 pub mod reseed;
 pub mod rewrite;

@@ -126,7 +126,17 @@ async fn a_lost_or_broken_identity_is_refused() {
 /// progress behind that was never made.
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_that_no_commit_stands_behind_is_taken_back() {
-    let cluster = cluster(3).await;
+    aborted_progress_is_rewound(&cluster(3).await, "select").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aborted_progress_is_rewound_although_its_record_is_frozen() {
+    let Some(cluster) = crate::cluster_on_18(3, |_| {}).await else { return };
+    let age = "set synchronous_commit = local; update synapsedb.verified_progress set horizon = 3";
+    aborted_progress_is_rewound(&cluster, age).await;
+}
+
+async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_stopped: &str) {
     let (one, two) = (cluster.node(1), cluster.node(2));
     one.sql("create table told (id int primary key); insert into told values (1)").await;
     cluster.all_show("select count(*) from told", &["1"]).await;
@@ -155,6 +165,7 @@ async fn progress_that_no_commit_stands_behind_is_taken_back() {
     let liar = agent(two).session().await;
     let end = "select pg_terminate_backend(pid) from pg_stat_activity where application_name like 'synapsedb apply%'";
     liar.rows(end).await.unwrap();
+    liar.rows(while_stopped).await.unwrap();
     eventually("the origin is free", NOTICED, async || {
         let take = "select pg_replication_origin_session_setup(roname) from pg_replication_origin
                     where roname ~ '^synapsedb_1_'";

@@ -63,7 +63,7 @@ pub async fn create_shop(cluster: &Cluster) {
     all_show(cluster, "shop", ITEMS, &["100"]).await;
 }
 
-async fn all_show(cluster: &Cluster, database: &str, sql: &str, expected: &[&str]) {
+pub async fn all_show(cluster: &Cluster, database: &str, sql: &str, expected: &[&str]) {
     for node in cluster.nodes() {
         eventually(sql, NOTICED, async || {
             node.server().in_database(database).shows(sql, expected).await
@@ -72,7 +72,7 @@ async fn all_show(cluster: &Cluster, database: &str, sql: &str, expected: &[&str
     }
 }
 
-async fn await_state(node: &Node, name: &str, state: &str) {
+pub async fn await_state(node: &Node, name: &str, state: &str) {
     eventually(&format!("{name} is {state}"), NOTICED, async || {
         let body = node.http(HttpPort::Raft, "/databases").await;
         let is_found = body["databases"]

@@ -41,6 +41,7 @@ mod endpoint_class;
 mod expressions;
 mod failover;
 mod flow_control;
+mod freezing;
 mod globals;
 mod gossip;
 mod groups;

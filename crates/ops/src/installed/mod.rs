@@ -54,6 +54,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         ddl::DDL_SETTINGS,
         ddl::LOCAL_STATE,
         apply::PENDING_DDL,
+        apply::VERIFIED_PROGRESS,
         ddl::INDEXES,
         ddl::TABLE_COPY,
         replication::DATABASE_COPY,

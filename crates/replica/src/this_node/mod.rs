@@ -188,6 +188,11 @@ impl ThisNode {
         reuse(&self.scope.monitor_session, self.sql_with("monitor", &[POLL_TIMEOUT])).await
     }
 
+    /// Like [`ThisNode::shared_sql`], but always connected to the main database.
+    pub async fn main_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
+        if self.database().is_main() { self.shared_sql().await } else { self.snapshot_sql().await }
+    }
+
     /// A session for reading the server's snapshot. The additional databases share one.
     pub(crate) async fn snapshot_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
         let Some(main) = &self.scope.main_config else {

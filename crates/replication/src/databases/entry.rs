@@ -110,6 +110,8 @@ pub(super) struct EntryState {
     pub(super) is_installed: bool,
     /// Whether the slot has been checked since the instance or the previous agent stopped.
     pub(super) is_parked: bool,
+    /// Whether the apply progress has been verified since then.
+    pub(super) is_progress_verified: bool,
     /// When the slot was last advanced or replaced, or an attempt was made.
     pub(super) slot_moved: Option<Instant>,
     pub(super) stopped_ms: Option<u64>,

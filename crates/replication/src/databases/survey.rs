@@ -25,6 +25,8 @@ pub(super) struct Observed {
     /// The position of its slot; absent if the slot is missing or lost.
     pub(super) confirmed: Option<Lsn>,
     pub(super) has_next_slot: bool,
+    /// Whether its slot retains much older transaction IDs than the slot of the main database.
+    pub(super) delays_freezing: bool,
     pub(super) is_written: bool,
     /// Present if its owner, privileges, settings or comment may have changed.
     pub(super) new_version: Option<String>,
@@ -80,6 +82,7 @@ impl Survey {
                 refuses_connections: row.get("refuses_connections"),
                 confirmed: None,
                 has_next_slot: false,
+                delays_freezing: false,
                 is_written: false,
                 new_version: None,
                 applied: VersionVector::new(),
@@ -100,6 +103,7 @@ impl Survey {
             };
             found.confirmed =
                 row.get::<_, Option<&str>>("confirmed").map(str::parse).transpose()?;
+            found.delays_freezing = row.get("delays_freezing");
             (found.has_next_slot, found.is_written, found.new_version) =
                 (row.get("has_next_slot"), row.get("is_written"), row.get("version"));
         }

@@ -1,4 +1,5 @@
-//! Starts and stops the instance of a database, and keeps the slot of a suspended database from retaining WAL.
+//! Starts and stops the instance of a database, and keeps the slot of a suspended database from retaining WAL and
+//! preventing freezing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,16 +7,18 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
+use synapsedb_apply::Source;
 use synapsedb_cluster::component::Components;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_pg::client;
+use synapsedb_pg::client::{self, Client};
 use synapsedb_replica::config::Config;
 use synapsedb_replica::queries;
 use synapsedb_replica::this_node::scope::Scope;
+use synapsedb_spool::{self as spool, SpoolError, SpoolId};
 use tokio::time::sleep;
 
 use super::entry::{Entry, Instance};
@@ -102,6 +105,7 @@ pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
         }
         (state.warnings, state.stopped_ms) = (warnings, Some(tick::lease_clock_ms()));
         (state.is_installed, state.is_parked) = (instance.node().activity.is_installed(), false);
+        state.is_progress_verified = false;
     }
     entry.instance.send_replace(None);
     let oid = instance.node().scope.oid;
@@ -131,6 +135,28 @@ pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> 
     Ok(())
 }
 
+/// Records the apply progress, so that the database can resume at any age. If the progress is rewound, the next survey
+/// finds that the database lacks transactions.
+pub(super) async fn verify_progress(manager: &Manager, entry: &Entry) -> Result<()> {
+    let (node, observed) = (manager.node(), manager.own_spool(entry.id)?.tail().vector);
+    let members = node.other_members();
+    for (origin, incarnation, path) in spool::list_incarnations(&manager.spool_dir(entry.id))? {
+        if members.get(&origin) != Some(&incarnation) {
+            continue;
+        }
+        let id = SpoolId { cluster: node.identity.cluster_id, origin, incarnation };
+        let (_writer, spool) = match spool::open(&path, id, node.config.spool) {
+            // The next instance fetches it again.
+            Err(SpoolError::Corrupt { .. }) => continue,
+            opened => opened?,
+        };
+        let source = Source { origin, incarnation, spool, is_restored: false };
+        synapsedb_apply::verify_progress(node, entry.id, &source, observed.get(origin)).await?;
+    }
+    entry.state.lock().is_progress_verified = true;
+    Ok(())
+}
+
 /// Replaces the slot of a database without new commits by a new slot. Advancing it would read all WAL in between.
 pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Observed) -> Result<()> {
     let config = postgres::settings::with(
@@ -140,16 +166,7 @@ pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Obser
     let (client, slot) = (client::connect(&config).await?, manager.slot(entry.id));
     let next = format!("{slot}_next");
     if !found.has_next_slot {
-        let create = "select lsn::text from pg_create_logical_replication_slot($1, 'pgoutput')";
-        let row = match client.query_one(create, &[&next]).await {
-            // Overlapping write transactions can delay every creation, while the main database's slot advances.
-            Err(error) if error.code().is_some_and(|code| code.code() == "57014") => {
-                let copy = "select lsn::text from pg_copy_logical_replication_slot($1, $2)";
-                client.query_one(copy, &[&manager.slot(DatabaseId::MAIN), &next]).await?
-            }
-            row => row?,
-        };
-        let start: Lsn = row.get::<_, &str>(0).parse()?;
+        let start = create_slot(manager, &client, &next).await?;
         manager.scan_wal().await?;
         let mut spool = manager.own_spool(entry.id)?;
         let is_later = Some(start) > found.confirmed && start >= spool.tail().end_lsn;
@@ -162,4 +179,24 @@ pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Obser
     client.query(include_str!("sql/restore_slot.sql"), &[&slot, &next]).await?;
     client.query(DROP_SLOT, &[&next]).await?;
     Ok(())
+}
+
+/// Creates a slot that retains only recent WAL and transaction IDs, and returns its position.
+async fn create_slot(manager: &Manager, client: &Client, name: &str) -> Result<Lsn> {
+    let create = "select from pg_create_logical_replication_slot($1, 'pgoutput')";
+    let created = match client.query(create, &[&name]).await {
+        Ok(_) => client.query_one(include_str!("sql/advance_new_slot.sql"), &[&name]).await,
+        Err(error) => Err(error),
+    };
+    let row = match created {
+        // Overlapping write transactions can delay every creation, while the main database's slot advances. A copy also
+        // needs only one free slot.
+        Err(error) if error.code().is_some_and(|code| matches!(code.code(), "57014" | "53400")) => {
+            client.query(DROP_SLOT, &[&name]).await?;
+            let copy = "select lsn::text from pg_copy_logical_replication_slot($1, $2)";
+            client.query_one(copy, &[&manager.slot(DatabaseId::MAIN), &name]).await?
+        }
+        row => row?,
+    };
+    Ok(row.get::<_, &str>(0).parse()?)
 }

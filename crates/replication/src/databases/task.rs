@@ -41,6 +41,7 @@ enum Operation {
     Stop,
     Resume,
     Park,
+    VerifyProgress,
     ReplaceSlot,
 }
 
@@ -276,9 +277,16 @@ impl Reconciler<'_> {
         if std::mem::take(&mut state.lacks_room) {
             state.failure = None;
         }
+        // The slot retains the commit timestamps that this needs.
+        if !state.is_progress_verified
+            && synapsedb_apply::aborts_advance_progress(self.manager.node())
+        {
+            return (self.operations.len() < BACKGROUND_MAX).then_some(Operation::VerifyProgress);
+        }
         let age = state.slot_moved.get_or_insert_with(Instant::now).elapsed();
         let is_due = age > SLOT_AGE_MAX
-            || age > WAIT_MAX && wal.bytes_since(found.confirmed?) > SLOT_LAG_BYTES;
+            || age > WAIT_MAX
+                && (found.delays_freezing || wal.bytes_since(found.confirmed?) > SLOT_LAG_BYTES);
         (is_due && self.operations.len() < BACKGROUND_MAX).then(|| {
             state.slot_moved = None;
             Operation::ReplaceSlot
@@ -362,6 +370,7 @@ async fn perform(
         Operation::Stop => suspension::stop(manager, entry).await,
         Operation::Resume => manager.resume(entry.id, Demand::Agent).await,
         Operation::Park => suspension::park(manager, entry, found()?).await,
+        Operation::VerifyProgress => suspension::verify_progress(manager, entry).await,
         Operation::ReplaceSlot => suspension::replace_slot(manager, entry, found()?).await,
     }
 }

@@ -1,8 +1,11 @@
 -- For each additional database: the position of its slot, whether a replacement slot is left over, whether a client is
 -- writing or waits for the DDL lock, and the version of its rows in the shared catalogs if that has changed.
+-- A slot that is no older than the main slot $1 is held back by a transaction, so that replacing it would not help freezing.
 with slot as materialized (select * from pg_catalog.pg_replication_slots where wal_status <> 'lost')
 select r.oid, s.confirmed_flush_lsn::text as confirmed,
     $1 || '_d' || r.id || '_next' in (select slot_name from slot) as has_next_slot,
+    (pg_catalog.age(s.catalog_xmin) - (select pg_catalog.age(catalog_xmin) from slot where slot_name = $1)
+        > pg_catalog.current_setting('autovacuum_freeze_max_age')::int / 10) is true as delays_freezing,
     r.oid in (
         select datid from pg_catalog.pg_stat_get_activity(null)
         where backend_type = 'client backend' and (backend_xid is not null or wait_event = 'PgSleep')
