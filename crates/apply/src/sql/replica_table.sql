@@ -28,12 +28,7 @@ select c.oid::text,
             'generated', array(select pg_catalog.to_json(g) from synapsedb.generated_inputs(r) g))::text
         from pg_catalog.to_regclass(pg_catalog.format('%I.%I', $1::name, $2::name)) r) as expressions,
     not synapsedb.is_base_type(a.atttypid) as has_alterable_type,
-    -- An explicit cast would truncate a string that is too long, whereas the assignment raises an error.
-    coalesce((select synapsedb.input_type(s.type, -1)
-        from pg_catalog.pg_type t, coalesce(nullif(t.typbasetype, 0), t.oid) s (type)
-        where t.oid = a.atttypid
-            and s.type = any ('{varchar, bpchar, bit, varbit, varchar[], bpchar[], bit[], varbit[]}'::pg_catalog.regtype[])),
-        synapsedb.input_type(a.atttypid, a.atttypmod))
+    synapsedb.assignment_type(a.atttypid, a.atttypmod)
 from pg_catalog.pg_class c
 join pg_catalog.pg_namespace n on n.oid = c.relnamespace
 -- A table without columns has one row here, without a name.

@@ -217,7 +217,7 @@ declare
 begin
     select string_agg(quote_ident(a.attname), ', ' order by a.attnum),
         string_agg(case when c.place is null then 'c' || a.attnum
-            else format('computed[%s]::%s', c.place, synapsedb.input_type(a.atttypid, a.atttypmod)) end, ', ' order by a.attnum),
+            else format('computed[%s]::%s', c.place, synapsedb.assignment_type(a.atttypid, a.atttypmod)) end, ', ' order by a.attnum),
         string_agg(format('%I = default', a.attname), ', ') filter (where a.attnum > (entry ->> 'width')::integer
             and (a.attidentity <> '' or pg_get_expr(d.adbin, d.adrelid) like 'nextval(%'))
         into columns, selected, redrawn

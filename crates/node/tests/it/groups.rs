@@ -205,11 +205,13 @@ async fn what_a_group_writes_more_than_once_ends_as_at_its_origin() {
 async fn a_string_that_is_too_long_here_is_quarantined_instead_of_truncated() {
     let cluster = crate::unverified_cluster(2).await;
     let (origin, peer) = (cluster.node(1), cluster.node(2));
-    origin.sql("create domain short as varchar(3)").await;
+    origin.sql("create domain short as varchar(3); create domain nested as short").await;
     let cases = [
         ("varchar(9)", "varchar(3)", "a", "abcdef"),
         ("text", "char(3)", "abc", "abcdef"),
         ("text", "short", "a", "abcdef"),
+        ("text", "nested", "a", "abcdef"),
+        ("text[]", "nested[]", "{a}", "{abcdef}"),
         ("text[]", "varchar(3)[]", "{a}", "{abcdef}"),
         ("varbit", "varbit(3)", "1", "101010"),
     ];

@@ -62,6 +62,22 @@ begin
 end
 $input$;
 
+-- The base type, if it is a string type that can have a length limit; otherwise null. An explicit cast to a type or a domain with a
+-- limit truncates a string that is too long, whereas an assignment raises an error.
+create or replace function synapsedb.string_base_type(type oid) returns oid
+language plpgsql stable strict set search_path = pg_catalog, pg_temp as $base$
+begin
+    while (select typtype = 'd' from pg_type where oid = type) loop
+        type := (select typbasetype from pg_type where oid = type);
+    end loop;
+    return case when type = any ('{varchar, bpchar, bit, varbit, varchar[], bpchar[], bit[], varbit[]}'::regtype[]) then type end;
+end
+$base$;
+
+-- Like input_type(), for a value that is then assigned to a column.
+create or replace function synapsedb.assignment_type(type oid, modifier integer) returns text language sql stable
+    return coalesce(synapsedb.input_type(synapsedb.string_base_type(type), -1), synapsedb.input_type(type, modifier));
+
 -- The cast for both operands of index_operator(), which must already have the type of the key column.
 create or replace function synapsedb.index_cast(index oid, place integer) returns text
 language plpgsql stable strict set search_path = pg_catalog, pg_temp as $cast$

@@ -155,7 +155,7 @@ begin
         foreach statement in array array[format('delete from only %s where %s', target, synapsedb.has_keys(target, last.keys)), (
             select format('insert into %s (%s) overriding system value select %s from (select unnest(%L::text[])::text[] as v offset 0) given',
                 target, string_agg(quote_ident(name), ', '),
-                string_agg(format('v[%s]::%s', n, synapsedb.input_type(atttypid, atttypmod)), ', '), last.rows)
+                string_agg(format('v[%s]::%s', n, synapsedb.assignment_type(atttypid, atttypmod)), ', '), last.rows)
             from unnest(names) with ordinality u (name, n) join pg_attribute on (attrelid, attname) = (target, name::name)
             where attgenerated = '')]
         loop

@@ -80,7 +80,7 @@ select pg_catalog.json_build_object(
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', a.attname,
             'type_id', a.atttypid::bigint,
-            'type_name', pg_catalog.format_type(a.atttypid, -1),
+            'type_name', pg_catalog.format_type(coalesce(synapsedb.string_base_type(a.atttypid), a.atttypid), -1),
             'input_type', synapsedb.input_type(a.atttypid, -1),
             'equal', k.equal,
             'key_collation', nullif(k.collation_id, a.attcollation)::pg_catalog.regcollation::text,
