@@ -9,37 +9,96 @@ create or replace function synapsedb.is_changed_since(writer xid, replacer xid, 
 language sql volatile return coalesce(since < greatest(
     pg_catalog.pg_xact_commit_timestamp(nullif(writer, '0')), pg_catalog.pg_xact_commit_timestamp(nullif(replacer, '0'))), false);
 
-create or replace function synapsedb.note_rename() returns event_trigger
-language plpgsql set search_path = pg_catalog, pg_temp as $note$
-declare
-    stack text;
+-- The objects that were recently renamed or moved. An enum counts if one of its values was renamed.
+create unlogged table if not exists synapsedb.renamed_object (class oid not null, object oid not null);
+
+-- Whether an object's current name differs from its name in the caller's snapshot; null if the snapshot does not contain it.
+create or replace function synapsedb.has_new_name(class oid, object oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $new$
 begin
-    get diagnostics stack = pg_context;
-    if tg_tag = 'ALTER DEFAULT PRIVILEGES' or concat(left(current_query(), 1000000), stack) ~* 'rename|set[[:space:]]+schema' then
-        stack := set_config('synapsedb.has_renamed', 'on', true);
+    return (select starts_with((pg_identify_object(class, object, 0)).identity || '(',
+            concat((select quote_ident(nspname) || '.' from pg_namespace where oid = namespace), quote_ident(name), '(')) is not true
+        from (select typnamespace, typname from pg_type where class = tableoid and oid = object and typarray <> 0
+            union all select pronamespace, proname from pg_proc where class = tableoid and oid = object
+            union all select null, nspname from pg_namespace where class = tableoid and oid = object
+            union all select collnamespace, collname from pg_collation where class = tableoid and oid = object
+            union all select relnamespace, relname from pg_class where class = tableoid and oid = object and relkind = 'S'
+        ) named (namespace, name));
+end
+$new$;
+
+create or replace function synapsedb.record_rename(class oid, object oid) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $record$
+begin
+    if current_setting('synapsedb.has_renamed', true) is distinct from 'on' and current_setting('transaction_isolation') = 'read committed' then
+        delete from synapsedb.renamed_object where ctid = any (array(select ctid from synapsedb.renamed_object
+            where not synapsedb.is_own_xid(xmin) and not synapsedb.is_changed_since(xmin, null,
+                (select least(min(xact_start), now() - interval '1 hour') from pg_stat_get_activity(null)))
+            for update skip locked));
+    end if;
+    insert into synapsedb.renamed_object values (class, object);
+    perform set_config('synapsedb.has_renamed', 'on', true);
+end
+$record$;
+
+-- It is stable, so that it reads the catalogs as they were before the statement.
+create or replace function synapsedb.note_rename() returns event_trigger
+language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $note$
+begin
+    if not synapsedb.captures_ddl() then
+        return;
+    elsif tg_tag = 'ALTER DEFAULT PRIVILEGES' then
+        perform set_config('synapsedb.has_renamed', 'on', true);
+    else
+        perform synapsedb.record_rename(classid, objid) from pg_event_trigger_ddl_commands()
+        where synapsedb.has_new_name(classid, objid) is not false
+            or exists (select from pg_enum where enumtypid = objid and synapsedb.is_own_xid(nullif(xmax, '0')));
     end if;
 end
 $note$;
 
--- An object that this transaction's DDL depends on, and that another transaction has changed after `since`.
+-- The dependencies that this transaction has recorded.
+create or replace function synapsedb.own_dependencies() returns setof pg_catalog.pg_depend
+language sql set search_path = pg_catalog, pg_temp set jit = off as $own$
+    select * from pg_depend where case when age(xmin) <= 0 then synapsedb.is_own_xid(xmin) end
+$own$;
+
+-- An object that this transaction's DDL depends on, and that another transaction has renamed after `since`.
 create or replace function synapsedb.changed_dependency(since timestamptz) returns text
 language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $changed$
 begin
     return (
-        with recent as materialized (select xmin, refclassid, refobjid from pg_depend where age(xmin) <= 0),
-        used as materialized (select distinct refclassid as class, refobjid as object from recent where synapsedb.is_own_xid(xmin)),
-        versions as materialized (
-            select class, object, v.* from used cross join lateral (
-                select xmin, xmax from pg_type where class = tableoid and oid = object
-                union all select xmin, xmax from pg_enum where class = 'pg_type'::regclass
-                    and enumtypid in (object, (select typelem from pg_type where oid = object))
-                union all select xmin, xmax from pg_proc where class = tableoid and oid = object
-                union all select xmin, xmax from pg_namespace where class = tableoid and oid = object
-                union all select xmin, xmax from pg_collation where class = tableoid and oid = object
-                union all select xmin, xmax from pg_class where class = tableoid and oid = object and relkind = 'S'
-                union all select xmin, xmax from pg_default_acl
-                    where class = 'pg_namespace'::regclass and defaclnamespace in (0, object)) v (writer, replacer))
-        select pg_describe_object(class, object, 0) from versions where synapsedb.is_changed_since(writer, replacer, since) limit 1);
+        with used (class, object) as materialized (
+            select distinct refclassid, coalesce((select typelem from pg_type
+                where (tableoid, oid) = (refclassid, refobjid) and typarray = 0 and typelem <> 0), refobjid)
+            from synapsedb.own_dependencies())
+        select coalesce(pg_describe_object(class, object, 0), 'a dropped object') from used
+        where case when current_setting('transaction_isolation') in ('repeatable read', 'serializable')
+            -- The snapshot hides the entries of later transactions, but still has the previous names.
+            then synapsedb.has_new_name(class, object) and (pg_identify_object(class, object, 0)).identity !~ '^pg_temp' is not false
+                or exists (select from pg_enum where enumtypid = object and synapsedb.is_changed_since(null, xmax, since))
+            else (class, object) in (select r.* from synapsedb.renamed_object r where synapsedb.is_changed_since(r.xmin, null, since)) end
+        limit 1);
+end
+$changed$;
+
+-- Default privileges that another transaction has changed after `since`, and that apply to an object of this transaction.
+create or replace function synapsedb.changed_default_privileges(since timestamptz) returns text
+language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $changed$
+begin
+    return (
+        select format('the default privileges of role %s', a.defaclrole::regrole)
+        from pg_default_acl a, synapsedb.own_dependencies() d, lateral (
+            select case relkind when 'S' then 'S' when 'c' then 'T' else 'r' end, relowner from pg_class
+                where (tableoid, oid) = (d.classid, d.objid)
+            union all select 'f', proowner from pg_proc where (tableoid, oid) = (d.classid, d.objid)
+            union all select 'T', typowner from pg_type where (tableoid, oid) = (d.classid, d.objid)) created (kind, owner)
+        where synapsedb.is_changed_since(a.xmin, a.xmax, since) and d.refclassid = 'pg_namespace'::regclass
+            and d.refobjid <> pg_my_temp_schema() and a.defaclnamespace in (0, d.refobjid) and a.defaclobjtype::text = kind
+            -- The creator may have given the object away.
+            and (a.defaclrole = owner
+                or strpos(current_setting('synapsedb.ddl_roles', true), format('<%s>', pg_get_userbyid(a.defaclrole))) > 0)
+        limit 1);
 end
 $changed$;
 
@@ -53,7 +112,8 @@ declare
     changed text;
 begin
     if pg_sequence_last_value('synapsedb.last_rename'::regclass) + margin_us > started_us then
-        changed := synapsedb.changed_dependency(to_timestamp(started_us / 1e6));
+        changed := coalesce(synapsedb.changed_dependency(to_timestamp(started_us / 1e6)),
+            synapsedb.changed_default_privileges(to_timestamp(started_us / 1e6)));
     end if;
     if changed is not null then
         raise exception 'could not serialize access due to a concurrent change of %', changed using errcode = 'serialization_failure',
@@ -86,5 +146,6 @@ begin
 end
 $check$;
 
-revoke all on function synapsedb.changed_dependency(timestamptz), synapsedb.check_concurrent_ddl(),
-    synapsedb.check_snapshot_of(oid[]) from public;
+revoke all on function synapsedb.changed_dependency(timestamptz), synapsedb.check_concurrent_ddl(), synapsedb.has_new_name(oid, oid),
+    synapsedb.record_rename(oid, oid), synapsedb.note_rename(), synapsedb.own_dependencies(),
+    synapsedb.changed_default_privileges(timestamptz), synapsedb.check_snapshot_of(oid[]) from public;

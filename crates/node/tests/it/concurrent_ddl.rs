@@ -113,6 +113,7 @@ async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
             "alter type state rename value 'open' to 'y'",
         ),
         ("serializable", "amount", "alter domain amount rename to quantity"),
+        ("read committed", "quantity[]", "alter domain quantity rename to amount"),
         (
             "read committed",
             "int",
@@ -131,6 +132,34 @@ async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
     other.rows("alter type unused rename value 'a' to 'b'").await.unwrap();
     migration.rows("commit").await.unwrap();
     cluster.all_show("table renamed_meanwhile.t", &["y"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_commits_beside_changes_that_do_not_affect_it() {
+    let cluster = shared().await;
+    crate::privileges::admin(cluster.node(1)).sql("create role bystander role synapsedb").await;
+    let objects = "create type state as enum ('new'); create sequence s0; create sequence used;
+        create function one() returns int return 1";
+    let [migration, other] = sessions(&cluster, "unaffected", objects).await;
+    for (number, level) in ["read committed", "repeatable read"].into_iter().enumerate() {
+        migration.rows(&format!("begin isolation level {level}")).await.unwrap();
+        let create = format!(
+            "create table t{number} (s state[], n int default one() + nextval('used'));
+             create temp table scratch (id serial) on commit drop"
+        );
+        migration.rows(&create).await.unwrap();
+        let changes = format!(
+            "alter sequence s{number} rename to s{}; grant usage on schema unaffected to bystander;
+             grant usage on sequence used to bystander; alter function one() cost 5;
+             alter type state add value 'v{number}';
+             alter default privileges for role bystander grant select on tables to public;
+             alter default privileges in schema unaffected grant execute on functions to bystander",
+            number + 1
+        );
+        other.rows(&changes).await.unwrap();
+        migration.rows("commit").await.unwrap();
+        cluster.all_show(&format!("select count(*) from unaffected.t{number}"), &["0"]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
