@@ -33,7 +33,8 @@ pub struct Ddl {
     pub whole: bool,
     /// Schema and name of the table that the statement creates after its rows are already in the stream.
     pub creates: Option<(String, String)>,
-    /// The tables that the statement creates and fills, whose rows precede it in the stream.
+    /// The tables that the statement creates and fills, whose rows precede it in the stream. Only earlier releases
+    /// send them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fills: Vec<(String, String)>,
     /// The role that ran it.
@@ -115,6 +116,9 @@ struct CapturedDdl {
     /// The values that existing rows received in new columns with a computed default.
     #[serde(default)]
     computed: BTreeMap<String, Option<String>>,
+    /// The values of words such as `today`, which the statement uses as dates or times.
+    #[serde(default)]
+    clock: BTreeMap<String, String>,
     /// The session user, if the statement may name it.
     login: Option<String>,
     /// The SQL to run after the statement.
@@ -187,6 +191,7 @@ impl SentTexts {
         }
         if ddl.settings.is_some() {
             ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &captured.computed);
+            ddl.query = sql::with_clock_values(&ddl.query, &captured.clock);
             if let Some(login) = captured.login {
                 ddl.query = sql::with_session_user(&ddl.query, &ddl.tag, &login);
             }

@@ -35,14 +35,13 @@ struct ChangeDescription {
 }
 
 impl ChangeDescription {
-    /// Whether clients can notice that the change is missing.
+    /// Whether the node must not serve clients without the change.
     fn affects_results(&self) -> bool {
         if let Some(statement) = &self.statement {
-            return !statement
-                .split_whitespace()
-                .take(2)
-                .map(str::to_lowercase)
-                .eq(["create", "index"]);
+            let words: Vec<_> =
+                statement.split_whitespace().take(2).map(str::to_lowercase).collect();
+            // A materialized view keeps its previous rows until the next refresh.
+            return words != ["create", "index"] && words != ["refresh", "materialized"];
         }
         self.table
             .as_ref()

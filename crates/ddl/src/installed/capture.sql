@@ -87,12 +87,17 @@ $capture$;
 create or replace function synapsedb.hand_ddl(tag text, path text) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $hand$
 declare
+    roles text := coalesce(current_setting('synapsedb.ddl_roles', true), '');
     recorded boolean;
 begin
     -- The statement may rely on objects that were just reassigned to this role. A superuser needs no ownership.
     if current_setting('is_superuser') = 'off' and current_setting('synapsedb.owner', true) is distinct from current_user::text then
         perform synapsedb.tell_given();
         perform set_config('synapsedb.owner', current_user::text, false);
+    end if;
+    -- For changed_default_privileges().
+    if strpos(roles, format('<%s>', current_user)) = 0 then
+        roles := set_config('synapsedb.ddl_roles', format('%s<%s>', roles, current_user), true);
     end if;
     -- With an assignment, unlike PERFORM, the second line of the callee's context contains only this function's name.
     recorded := synapsedb.record_ddl(tag, current_user, path);
@@ -214,7 +219,6 @@ declare
     -- The statement to publish instead of the query string.
     statement text;
     creates json;
-    fills json;
     dropped text;
     command record;
     kind text;
@@ -273,8 +277,12 @@ begin
         counter := concat('synapsedb.n_', replace(tag, ' ', '_'), nullif(cardinality(string_to_array(caller, 'SQL statement "')), 0));
         if split_part(current_setting(counter, true), '#', 1) = seen then
             fired := split_part(current_setting(counter), '#', 2)::integer + 1;
+            noted := set_config(counter, seen || '#' || fired, false);
+        elsif source ~* 'reset[[:space:]]*(all|--|/[*])' then
+            fired := synapsedb.count_statement(counter || seen, source);
+        else
+            noted := set_config(counter, seen || '#1', false);
         end if;
-        noted := set_config(counter, seen || '#' || fired, false);
     end if;
 
     is_plain := caller = '' and tag in ('CREATE TABLE', 'CREATE INDEX') and pg_my_temp_schema() = 0
@@ -391,8 +399,6 @@ begin
         raise exception 'cannot replicate % because its query string is longer than 64 MiB', tag
             using errcode = 'program_limit_exceeded', detail = 'The statement was rolled back.',
             hint = 'Send the statements separately.';
-    elsif statement is null and seen is not null and fired = 1 and source ~* 'reset[[:space:]]+all' then
-        perform synapsedb.reject_reset_between(tag, source);
     end if;
     if tag in ('CREATE INDEX', 'ALTER INDEX', 'ALTER TABLE', 'COMMENT') and not is_plain then
         is_optional := synapsedb.check_invalid_indexes(tag);
@@ -408,8 +414,8 @@ begin
     if not is_plain and tag = 'ALTER TABLE' and coalesce(statement, source) ~* E'\\mconcurrently\\M' then
         raise notice 'the other nodes repeat % without CONCURRENTLY: there, it holds its locks until it completes', tag;
     end if;
-    if tag = 'CREATE EXTENSION' then
-        fills := synapsedb.filled_by(object);
+    if tag = 'IMPORT FOREIGN SCHEMA' then
+        statement := synapsedb.imported_tables();
     end if;
 
     select n.node, n.roles into this_node, roles from synapsedb.node_and_roles n;
@@ -440,18 +446,10 @@ begin
     elsif tag in ('CREATE MATERIALIZED VIEW', 'REFRESH MATERIALIZED VIEW') then
         manifest := synapsedb.publish_view_rows(object, path);
     end if;
-    if not is_plain and tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE VIEW',
-        'CREATE MATERIALIZED VIEW', 'CREATE SCHEMA', 'CREATE FUNCTION', 'CREATE PROCEDURE', 'CREATE POLICY', 'ALTER POLICY',
-        'CREATE TRIGGER', 'CREATE RULE')
+    if not is_plain and tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE SCHEMA')
+        and (octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|exclude')
     then
-        if statement is null and (octet_length(source) > 10000 or synapsedb.has_clock_literal(source)) then
-            afterwards := nullif(concat_ws('; ', afterwards, synapsedb.pin_clock_literals(tag, source)), '');
-        end if;
-        if tag ~ 'TABLE|DOMAIN|INDEX|SCHEMA'
-            and (octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|exclude')
-        then
-            perform synapsedb.warn_of_unstable_expressions();
-        end if;
+        perform synapsedb.warn_of_unstable_expressions();
     end if;
     -- Event triggers do not report the objects of GRANT and REVOKE.
     if tag in ('GRANT', 'REVOKE') and pg_my_temp_schema() <> 0 then
@@ -469,7 +467,6 @@ begin
         'number', number,
         'whole', statement is not null,
         'creates', creates,
-        'fills', fills,
         'role', role,
         'search_path', path,
         'settings', synapsedb.meaning(this_node, role),
@@ -479,6 +476,11 @@ begin
         'optional', nullif(is_optional, false),
         'temporary', temporary));
     told := synapsedb.complete_ddl(told, object);
+    if tag = 'REFRESH MATERIALIZED VIEW' then
+        told := jsonb_set(told, '{settings, synapsedb.refresh}', to_jsonb(synapsedb.note_refresh(object)));
+    elsif not is_plain and told -> 'whole' = 'false' and synapsedb.may_store_clock(tag, source) then
+        told := synapsedb.with_clock_values(told);
+    end if;
     if computed is not null then
         -- A computed value can be null.
         told := told || jsonb_build_object('computed', computed);
@@ -524,28 +526,6 @@ begin
     return true;
 end
 $record$;
-drop function if exists synapsedb.tell_values(oid);
+drop function if exists synapsedb.tell_values(oid), synapsedb.filled_by(oid);
 
--- The tables of an extension that its script has filled: those rows are in the stream.
-create or replace function synapsedb.filled_by(extension oid) returns json
-language plpgsql set search_path = pg_catalog, pg_temp as $filled$
-declare
-    member record;
-    is_filled boolean;
-    filled json[];
-begin
-    for member in
-        select n.nspname, c.relname from pg_depend d
-        join pg_class c on d.classid = 'pg_class'::regclass and c.oid = d.objid and c.relkind = 'r'
-        join pg_namespace n on n.oid = c.relnamespace
-        where d.refclassid = 'pg_extension'::regclass and d.refobjid = filled_by.extension and d.deptype = 'e'
-    loop
-        execute format('select exists (select from only %I.%I)', member.nspname, member.relname) into is_filled;
-        if is_filled then
-            filled := filled || json_build_array(member.nspname, member.relname);
-        end if;
-    end loop;
-    return array_to_json(filled);
-end
-$filled$;
-revoke all on function synapsedb.filled_by(oid), synapsedb.described(oid, boolean), synapsedb.meaning(integer, text) from public;
+revoke all on function synapsedb.described(oid, boolean), synapsedb.meaning(integer, text) from public;

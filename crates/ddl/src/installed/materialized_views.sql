@@ -1,30 +1,14 @@
 -- Gives a materialized view the origin's rows on every node. They travel as in computed_rows.sql, with "is_view" in the manifest.
 
--- Whether the stored query returns the same rows wherever the tables have the same rows, whatever their physical order is.
-create or replace function synapsedb.is_deterministic_query(query text) returns boolean
-language sql stable set search_path = pg_catalog, pg_temp as $is$
-    select query !~ '[{](WINDOWFUNC|COERCEVIAIO|TABLESAMPLECLAUSE)|:limit(Count|Offset) [{]|:hasDistinctOn true|:subLinkType 6|:varattno -'
-        and synapsedb.instability(query) is null
-        and not exists (select from regexp_matches(query, ':aggfnoid ([0-9]+)', 'g') called join pg_proc p on p.oid = called[1]::oid
-            where p.oid >= 16384 or p.proname not in ('count', 'min', 'max', 'sum', 'avg', 'bool_and', 'bool_or')
-                or p.prorettype in ('real'::regtype, 'double precision'::regtype))
-        and not exists (select from regexp_matches(query, ':relid ([0-9]+)', 'g') used,
-                unnest(synapsedb.with_descendants(array[used[1]::oid])) member join pg_class c on c.oid = member
-            where c.oid < 16384 or c.relkind not in ('r', 'p', 'm') or c.relpersistence <> 'p' or c.relrowsecurity)
-$is$;
+drop function if exists synapsedb.is_deterministic_query(text);
 
--- Sends the rows of a view that the running statement has filled, unless each node can compute a large result faster. Returns the
--- manifest, or null.
+-- Sends the rows of a view that the running statement has filled. Returns the manifest, or null if each node must compute them.
 create or replace function synapsedb.publish_view_rows(relation regclass, path text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $publish$
-declare
-    always_sent_bytes constant integer := 1024 * 1024;
 begin
     if not exists (select from pg_class where oid = relation and relkind = 'm' and relispopulated and relnatts > 0
         and has_schema_privilege(relowner, relnamespace, 'usage') and has_table_privilege(relowner, oid, 'select'))
         or not coalesce(nullif(current_setting('synapsedb.send_view_rows', true), '')::boolean, true)
-        or pg_table_size(relation) > always_sent_bytes
-            and (select synapsedb.is_deterministic_query(ev_action::text) from pg_rewrite where ev_class = relation)
     then
         return null;
     end if;
@@ -32,6 +16,48 @@ begin
         array(select attname from pg_attribute where attrelid = relation and attnum > 0 order by attnum), 1, path)));
 end
 $publish$;
+
+-- Sends the rows of a view that was filled by a statement that is not captured.
+create or replace function synapsedb.publish_refresh(relation regclass) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $publish$
+declare
+    path constant text := synapsedb.table_search_path(relation);
+    manifest constant jsonb := synapsedb.publish_view_rows(relation, path);
+begin
+    perform synapsedb.tell_ddl(json_build_object('tag', 'REFRESH MATERIALIZED VIEW', 'ordinal', 1, 'whole', true,
+        'query', format('refresh materialized view %s', relation), 'role', pg_get_userbyid(relowner), 'search_path', path,
+        'settings', json_build_object('synapsedb.ordinary_role', (not pg_has_role(relowner, 10::oid, 'usage'))::text,
+            'synapsedb.computed_rows', manifest::text, 'synapsedb.refresh', synapsedb.note_refresh(relation)))::text)
+    from pg_class where oid = relation and manifest is not null;
+    perform synapsedb.publish_legacy_replacement(manifest);
+end
+$publish$;
+
+-- Discards the quarantined refreshes that this one supersedes, with their rows. A retry would restore outdated contents.
+create or replace function synapsedb.discard_failed_refreshes(refresh jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $discard$
+begin
+    with failed as materialized (
+        select id, convert_from(substr(message, start), 'UTF8')::json -> 'settings' as settings
+        from synapsedb.quarantine, position('{"tag":"REFRESH MATERIALIZED VIEW"'::bytea in message) start where kind = 'ddl' and start > 0),
+    discarded as (
+        delete from synapsedb.quarantine q using failed f, cast(f.settings ->> 'synapsedb.refresh' as jsonb) earlier
+        where q.id = f.id and earlier -> 'view' = refresh -> 'view' and earlier -> 'time' < refresh -> 'time'
+        returning (f.settings ->> 'synapsedb.computed_rows')::jsonb #>> '{tables, 0, id}' as batches)
+    delete from synapsedb.computed_batch where id in (select batches::uuid from discarded);
+end
+$discard$;
+
+-- Called for a refresh on this node. Returns the statement's setting synapsedb.refresh.
+create or replace function synapsedb.note_refresh(relation regclass) returns text
+language plpgsql set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $note$
+declare
+    refresh constant jsonb := jsonb_build_object('view', relation::text, 'time', extract(epoch from clock_timestamp()));
+begin
+    perform synapsedb.discard_failed_refreshes(refresh);
+    return refresh::text;
+end
+$note$;
 
 -- Applies CREATE or REFRESH. Only a refresh can write to the view, so its query reads the received rows for the duration of one
 -- statement. No other transaction sees that.
@@ -83,5 +109,5 @@ begin
 end
 $run$;
 
-revoke all on function synapsedb.is_deterministic_query(text), synapsedb.publish_view_rows(regclass, text),
-    synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;
+revoke all on function synapsedb.publish_view_rows(regclass, text), synapsedb.publish_refresh(regclass), synapsedb.note_refresh(regclass),
+    synapsedb.discard_failed_refreshes(jsonb), synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;

@@ -31,6 +31,14 @@ pub const FUNCTION_SOURCE: Script =
     ("the lookup of function sources", include_str!("function_source.sql"));
 pub const UNCAPTURED: Script =
     ("the detection of uncaptured relations", include_str!("uncaptured.sql"));
+pub const CLOCK_LITERALS: Script =
+    ("the clock literals of DDL", include_str!("clock_literals.sql"));
+pub const FOREIGN_TABLES: Script =
+    ("the import of foreign tables", include_str!("foreign_tables.sql"));
+pub const STATEMENT_COUNTS: Script =
+    ("the counts of statements", include_str!("statement_counts.sql"));
+pub const EXTENSION_SCRIPTS: Script =
+    ("the scripts of extensions", include_str!("extension_scripts.sql"));
 pub const CAPTURE: Script = ("the capture of DDL", include_str!("capture.sql"));
 pub const UPKEEP: Script = ("the maintenance of replica identities", include_str!("upkeep.sql"));
 pub const RUN_DDL: Script = ("the replay of DDL", include_str!("run_ddl.sql"));

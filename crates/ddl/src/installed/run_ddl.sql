@@ -126,6 +126,8 @@ begin
     if settings -> 'synapsedb.computed_rows' is not null then
         perform synapsedb.run_with_computed_rows(as_role, with_path, statement, settings::jsonb);
         return;
+    elsif settings -> 'synapsedb.refresh' is not null then
+        perform synapsedb.discard_failed_refreshes((settings ->> 'synapsedb.refresh')::jsonb);
     end if;
     if state is not null or left(statement, 10000) ~* '^\s*alter\s+sequence\s' then
         prepared := synapsedb.protocol_statements();

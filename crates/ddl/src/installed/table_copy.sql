@@ -1,6 +1,6 @@
 -- Copies a table's rows to the other nodes when the replication stream has not delivered them: after ALTER TABLE ... SET LOGGED,
--- and for the tables of uncaptured.sql. The rows travel as INSERT statements of limited size in the current transaction, which
--- must hold a lock that excludes writers.
+-- and for the tables of uncaptured.sql and extension_scripts.sql. The rows travel as INSERT statements of limited size in the
+-- current transaction, which must hold a lock that excludes writers.
 
 -- The search_path for functions in indexes and constraints that do not qualify their names.
 create or replace function synapsedb.table_search_path(relation regclass) returns text
@@ -43,7 +43,8 @@ begin
 end
 $publish$;
 
-create or replace function synapsedb.publish_rows(relation regclass, condition text, ddl_path text default null) returns void language plpgsql
+-- With a `prefix`, that SQL precedes each statement, and no trigger or rule fires.
+create or replace function synapsedb.publish_inserts(relation regclass, condition text, ddl_path text, prefix text) returns void language plpgsql
 set search_path = pg_catalog, pg_temp set datestyle = iso set intervalstyle = postgres set extra_float_digits = 3
 set bytea_output = hex set lc_monetary = 'C' as $publish$
 declare
@@ -53,7 +54,8 @@ declare
     -- LOCK TABLE rejects a materialized view, which is therefore always read as its owner.
     role constant oid := synapsedb.role_for(array[relation], (select relkind = 'm' from pg_class where oid = relation));
     -- A plain INSERT could reject a row, or compute another value for it.
-    is_exact constant boolean := exists (select from synapsedb.generated_inputs(relation)) or synapsedb.has_skippable_checks(relation)
+    is_exact constant boolean := prefix is not null
+        or exists (select from synapsedb.generated_inputs(relation)) or synapsedb.has_skippable_checks(relation)
         or exists (select from pg_constraint where conrelid = relation and contype in ('c', 'n') and not convalidated);
     columns text;
     literals text;
@@ -91,7 +93,7 @@ begin
             -- Fails on text that is invalid in the database encoding, which the agent could not read.
             perform length(convert_to(query, getdatabaseencoding()), getdatabaseencoding());
             if is_exact then
-                perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.move_rows(%L, %L, %L) where %s',
+                perform synapsedb.tell_statement('ALTER TABLE', format('%sselect synapsedb.move_rows(%L, %L, %L) where %s', prefix,
                     relation, query, synapsedb.copy_search_path(relation, ddl_path), coalesce(condition, 'true')), current_user);
             else
                 perform synapsedb.publish_as_owner(relation, query, condition, ddl_path);
@@ -104,6 +106,21 @@ begin
     close rows;
 end
 $publish$;
+
+create or replace function synapsedb.publish_rows(relation regclass, condition text, ddl_path text default null) returns void
+language sql set search_path = pg_catalog, pg_temp as 'select synapsedb.publish_inserts(relation, condition, ddl_path, null)';
+
+-- Has the other nodes replace their rows with this node's. Where the statement `precondition` fails, they quarantine the replacement.
+create or replace function synapsedb.publish_replacement(relation regclass, precondition text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $replace$
+declare
+    prefix constant text := format('%s; lock table only %s in access exclusive mode; ', precondition, relation);
+begin
+    perform synapsedb.tell_statement('ALTER TABLE', format('%sselect synapsedb.move_rows(%L, %L, %L)', prefix, relation,
+        format('delete from only %s', relation), synapsedb.table_search_path(relation)), current_user);
+    perform synapsedb.publish_inserts(relation, null, null, prefix);
+end
+$replace$;
 
 -- The table that the current ALTER TABLE has changed to logged, if any. note_rewrite() sets the parameter, but so can any role.
 create or replace function synapsedb.newly_logged() returns regclass language plpgsql set search_path = pg_catalog, pg_temp as $logged$
@@ -127,4 +144,5 @@ $discard$;
 
 revoke all on function synapsedb.table_search_path(regclass), synapsedb.copy_search_path(regclass, text),
     synapsedb.publish_as_owner(regclass, text, text, text), synapsedb.publish_rows(regclass, text, text), synapsedb.newly_logged(),
+    synapsedb.publish_inserts(regclass, text, text, text), synapsedb.publish_replacement(regclass, text),
     synapsedb.publish_discard(regclass, text) from public;

@@ -85,6 +85,11 @@ begin
             execute function synapsedb.client_drain_changed();
         create event trigger synapsedb_drain_dropped on sql_drop execute function synapsedb.client_drain_changed();
     end if;
+    -- It directly follows the capture.
+    if not exists (select from pg_event_trigger where evtname = '!synapsedb_end_script') then
+        create event trigger "!synapsedb_end_script" on ddl_command_end when tag in ('CREATE EXTENSION', 'ALTER EXTENSION')
+            execute function synapsedb.client_end_script();
+    end if;
     for name in select evtname from pg_event_trigger
         where evtenabled = 'O' and (starts_with(evtfoid::regproc::text, 'synapsedb.client_') or evtname = 'synapsedb_large_objects_start')
     loop

@@ -143,6 +143,11 @@ begin
         return;
     end if;
     noted := set_config('synapsedb.ddl_depth', depth || '+', true);
+    if tg_tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
+        perform synapsedb.capture_new_relations() where depth = '';
+        perform synapsedb.begin_script();
+        return;
+    end if;
     -- DROP INDEX CONCURRENTLY must be the first to write in its transaction.
     if depth <> '' or tg_tag = 'DROP INDEX' then
         return;

@@ -71,20 +71,6 @@ begin
 end
 $reject$;
 
--- A statement is found in its query string by a count of its tag, which is kept in a parameter.
-create or replace function synapsedb.reject_reset_between(tag text, source text) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $reject$
-begin
-    -- The body of a function is not executed.
-    source := regexp_replace(source, '\mas\s*?(\$\w*\$).*?\1', '', 'gi');
-    if source ~* format('\m%s\M.*;(\s|--[^\n]*\n)*reset\s+all\s*;.*\m%1$s\M', replace(tag, ' ', '\M[^;]*\m')) then
-        raise exception 'cannot replicate a query string that has RESET ALL between two % statements', tag
-            using errcode = 'feature_not_supported', detail = 'The statement was rolled back.',
-            hint = 'Send RESET ALL separately, or reset the parameters by name.';
-    end if;
-end
-$reject$;
-
 -- The stored expressions of an object. `number` is the column of a default or a generation expression.
 create or replace function synapsedb.stored_expressions(target oid)
 returns table (kind text, class oid, object oid, number smallint, writer xid, expression text)
@@ -118,47 +104,6 @@ begin
 end
 $stored$;
 
--- The parser replaces a literal such as 'now' with a constant, which would be another one on each node. Returns the statements
--- that copy such column defaults, and rejects the constant in other definitions.
-create or replace function synapsedb.pin_clock_literals(tag text, source text) returns text
-language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso
-set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $pin$
-declare
-    stored record;
-    definition text;
-    statements text;
-begin
-    for stored in
-        select target, e.* from unnest(synapsedb.with_descendants(array(select objid from pg_event_trigger_ddl_commands()))) target,
-            synapsedb.stored_expressions(target) e
-        where e.expression ~ ':consttype (108[23]|111[45]|118[2-5]|1266|39(08|10|12)) ' and synapsedb.is_own_xid(e.writer)
-            and not exists (select from pg_class where oid = target and relpersistence = 't')
-    loop
-        definition := case stored.kind when 'check' then pg_get_constraintdef(stored.object)
-            when 'index' then pg_get_indexdef(stored.object)
-            when 'domain default' then (select pg_get_expr(typdefaultbin, 0) from pg_type where oid = stored.object)
-            when 'view' then pg_get_viewdef(stored.object) when 'materialized view' then pg_get_viewdef(stored.object)
-            when 'routine' then pg_get_functiondef(stored.object) when 'trigger' then pg_get_triggerdef(stored.object)
-            when 'rule' then pg_get_ruledef(stored.object)
-            when 'policy' then (select concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))
-                from pg_policy where oid = stored.object)
-            else synapsedb.default_statement(stored.target, stored.number) end;
-        continue when not exists (
-            select from unnest(array[current_date - 1, current_date, current_date + 1]::text[] || localtime::text) moment
-            where strpos(definition, moment) > 0 and (stored.kind = 'default' or strpos(source, moment) = 0));
-        if stored.kind = 'default' then
-            statements := concat_ws('; ', statements, definition);
-        elsif source ~* '''([[({]([^'']*,)?)?[[:space:]]*(now|today|tomorrow|yesterday)[-+() 0-9:.]*([],}][^'']*)?''' then
-            raise exception 'cannot replicate % because % contains the time at which it was parsed', tag,
-                pg_describe_object(stored.class, stored.object, 0) using errcode = 'feature_not_supported',
-                detail = 'Each node would replace a literal such as ''now'' or ''today'' with its own constant. '
-                    'The statement was rolled back.',
-                hint = 'Specify the date or time, or use now() or current_date.';
-        end if;
-    end loop;
-    return statements;
-end
-$pin$;
-
+drop function if exists synapsedb.reject_reset_between(text, text), synapsedb.pin_clock_literals(text, text);
 revoke all on function synapsedb.reject_temporary_dependencies(text, json, text), synapsedb.stored_expressions(oid),
-    synapsedb.reject_hashed_oids(regclass), synapsedb.pin_clock_literals(text, text) from public;
+    synapsedb.reject_hashed_oids(regclass) from public;

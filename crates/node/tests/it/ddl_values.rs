@@ -16,7 +16,11 @@ const SENDS_ROWS: &str = "create procedure sends_rows(expected boolean, statemen
 const CONTENTS: &str = "
     select oid::regclass::text, synapsedb.object_definition(tableoid, oid)::text, case relkind when 'r' then
         md5(query_to_xml(format('select x::text from only %s x order by 1', oid::regclass), true, true, '')::text) end
-    from pg_class where relkind in ('r', 'p') and relnamespace::regnamespace::text ~ '^computed_'
+    from pg_class where relkind in ('r', 'p', 'v', 'm') and relnamespace::regnamespace::text ~ '^computed_'
+    union all
+    select proname::text, pg_get_function_arguments(oid), null from pg_proc where proname = 'live'
+    union all
+    select typname::text, synapsedb.object_definition(tableoid, oid)::text, null from pg_type where typname = 'past'
     union all
     select kind, statement, reason from synapsedb.quarantine
     where concat(schema_name, encode(message, 'escape')) ~ 'computed_' order by 1";

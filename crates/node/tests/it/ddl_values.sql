@@ -98,14 +98,9 @@ create table t as select random() as a; alter table t rename to first; create ta
 -- rejected
 create table priced (id int primary key, valid tstzrange default '[now,)')
 create table t (id int primary key, at timestamptz default 'now'); insert into t values (1)
-!0A000 alter table t add check (at <= 'now')
 create type mood as enum ('good'); create domain moods as mood[]; create table h (id int, m mood) partition by hash (id)
 !0A000 create table u (m moods) partition by hash (m)
-!0A000 create table a (); reset all; create table b ()
-!0A000 create view v as select * from t where at > 'today'
-!0A000 create policy unexpired on t using (at > 'now')
-!0A000 alter table t add check (at <@ '(,now]'::tstzrange)
-!0A000 create function live(at timestamptz default 'now') returns int language sql return 1
+!0A000 create view v as select 'today' as label from t where at > 'today'
 create temp table scratch (id serial check (id > 0)); create function pg_temp.f(int) returns int immutable return $1;
     create index on scratch (pg_temp.f(id)); create table unrelated (like scratch)
 !0A000 alter table t add s scratch
@@ -114,6 +109,23 @@ create temp table scratch (id serial check (id > 0)); create function pg_temp.f(
 !0A000 create index on t (pg_temp.f(id))
 !0A000 alter table t alter id type int using pg_temp.f(id)
 discard temp
+
+-- clock_literals
+create table t (id int primary key, at timestamptz default 'now', label text default 'tomorrow', check (at::date >= 'Today'));
+    insert into t values (1); alter table t add check (at = 'now'), add check (at <@ '(,now]'::tstzrange)
+set local timezone = 'Asia/Kolkata'; set local datestyle = german;
+    alter table t add age interval generated always as (at - 'now') stored, add check (at > 'yesterday 00:00')
+create view v as select 'now'::time as t, 'now'::timestamp as ts, 'now'::date as d, 'due today' as label
+create materialized view m as select * from t where at < 'now'
+create policy unexpired on t using (at > 'now'); create index on t (id) where at > 'now'
+create domain past as timestamptz default 'now' check (value <= 'now')
+create function live(at timestamptz default 'now') returns int language sql return 1
+
+-- reset_all
+create table a (); reset all; create table computed_reset_all.b (); reset /* again */ all; create table computed_reset_all.c ();
+    create function computed_reset_all.f() returns table (id int) language sql as 'select 1'; set search_path = computed_reset_all
+create table d (); commit; create table undone (); rollback; reset all; set search_path = computed_reset_all;
+    create table e (); commit; set quote_all_identifiers = on
 
 -- dialects
 create table a (); set local timezone = 'Asia/Tokyo'; create table b ()

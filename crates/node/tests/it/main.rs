@@ -26,6 +26,7 @@ mod ddl;
 mod ddl_differences;
 mod ddl_lock;
 mod ddl_replay;
+mod ddl_results;
 mod ddl_values;
 mod deadlocks;
 mod degraded;

@@ -5,6 +5,7 @@
 //! reserves are quoted. Statements whose expressions nest too deeply for the serialized parse tree (about 50 levels,
 //! such as a long chain of `||`) are analyzed by their tokens instead ([`fallback`]).
 
+mod clock_literals;
 pub mod commits;
 mod computed_values;
 mod conditional;
@@ -38,6 +39,7 @@ pub mod tree;
 
 use std::panic::catch_unwind;
 
+pub use clock_literals::with_clock_values;
 pub use computed_values::{with_bound, with_defaults, with_session_user};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use created_object::{CreatedObject, without_if_not_exists};

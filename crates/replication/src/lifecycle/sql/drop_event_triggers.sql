@@ -36,6 +36,7 @@ drop event trigger if exists synapsedb_upkeep_publications;
 drop event trigger if exists synapsedb_upkeep_schedulers;
 drop event trigger if exists synapsedb_capture;
 drop event trigger if exists "!synapsedb_capture";
+drop event trigger if exists "!synapsedb_end_script";
 drop event trigger if exists synapsedb_note_path;
 drop event trigger if exists synapsedb_note_start;
 drop event trigger if exists synapsedb_before_extension;
