@@ -5,7 +5,7 @@
 //! with pipelining left to the caller). [`replication`] reads a logical slot, [`pgoutput`] decodes the slot's messages,
 //! [`base_backup`] copies a server and its WAL, [`wire`] defines the messages of both directions, [`sql`] analyzes
 //! statements with PostgreSQL's parser, [`quote`] quotes identifiers and literals, and [`scram`] implements password
-//! verifiers and authentication.
+//! verifiers and authentication. [`wal`] reads WAL records without logical decoding.
 
 pub mod backup_filter;
 pub mod base_backup;
@@ -24,6 +24,7 @@ pub mod sql;
 pub mod text_conversion;
 pub mod tls;
 mod transport;
+pub mod wal;
 pub mod wire;
 
 pub use config::{Config, Host};

@@ -20,6 +20,7 @@ use synapsedb_core::state::{Member, MemberStatus, Refusal};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client;
 use synapsedb_pg::pgoutput::{self, Message};
+use synapsedb_pg::wal;
 use synapsedb_spool::{Spool, SpoolError};
 
 use crate::queries;
@@ -228,19 +229,28 @@ async fn check_wal_contains(
     }
     // The commit record starts at this position, and decoding stops after the record that extends beyond it.
     let upto = Lsn(mark.commit_lsn.0 + 1).to_string();
-    let rows = client
-        .query(include_str!("sql/peek_begins.sql"), &[&slot, &upto])
-        .await
-        .context("could not search the WAL for the transaction that a peer has received")?;
-    let met = rows.iter().any(|row| {
-        let body = Bytes::from(row.get::<_, Vec<u8>>(0));
-        matches!(pgoutput::decode(&body), Ok(Message::Begin { commit_lsn, commit_time, xid })
-            if mark.is(commit_lsn, commit_time, xid))
-    });
+    let met = match client.query(include_str!("sql/peek_begins.sql"), &[&slot, &upto]).await {
+        Ok(rows) => rows.iter().any(|row| {
+            let body = Bytes::from(row.get::<_, Vec<u8>>(0));
+            matches!(pgoutput::decode(&body), Ok(Message::Begin { commit_lsn, commit_time, xid })
+                if mark.is(commit_lsn, commit_time, xid))
+        }),
+        // The server may be unable to decode this transaction or an earlier one.
+        Err(_) => has_commit_record(&client, mark)
+            .await
+            .context("could not search the WAL for the transaction that a peer has received")?,
+    };
     if met {
         return Ok(());
     }
     Err(other_history(mark.commit_lsn, "a peer has received").into())
+}
+
+async fn has_commit_record(client: &client::Client, mark: CommitFingerprint) -> Result<bool> {
+    let mut reader = wal::Reader::open(client, mark.commit_lsn).await?;
+    let content = reader.next_record().await?.map(|record| record.content);
+    Ok(matches!(content, Some(wal::Content::Commit(wal::Commit { header, .. }))
+        if mark.is(header.commit_lsn, header.commit_time, header.xid)))
 }
 
 /// The WAL does not hold a transaction that is known to have been published.

@@ -16,7 +16,7 @@ use super::{Config, SpoolError, SpoolId, recovery};
 /// the original is corrupt, or its writer aborted a transaction during the copy; [`SpoolError::OtherSpool`]. The
 /// original is unchanged.
 pub fn copy(from: &Path, to: &Path, id: SpoolId, config: Config) -> Result<(), SpoolError> {
-    fs::create_dir_all(to).map_err(|source| SpoolError::io("create", to, source))?;
+    recovery::create_directory(to).map_err(|source| SpoolError::io("create", to, source))?;
     // The durable position is copied first, so that the copied segments reach at least that far.
     let note = durable::NAME;
     if from.join(note).exists() {

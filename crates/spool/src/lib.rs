@@ -210,7 +210,8 @@ pub enum SpoolError {
 }
 
 impl SpoolError {
-    fn io(action: &'static str, file: &Path, source: io::Error) -> Self {
+    /// An `action` on a file in the directory of a spool has failed.
+    pub fn io(action: &'static str, file: &Path, source: io::Error) -> Self {
         let file = file.to_owned();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

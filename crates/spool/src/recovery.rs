@@ -48,7 +48,7 @@ pub(super) fn open_from(
     id: SpoolId,
     config: Config,
 ) -> Result<(Writer, Spool), SpoolError> {
-    fs::create_dir_all(dir).map_err(|source| SpoolError::io("create", dir, source))?;
+    create_directory(dir).map_err(|source| SpoolError::io("create", dir, source))?;
     let lock = lock(dir)?;
     let (durable, durable_through) = SyncTracker::open(dir)?;
     let mut headers = list(dir)?
@@ -160,6 +160,14 @@ fn begin(dir: &Path, id: SpoolId) -> Result<(Tail, SegmentFile, Index), SpoolErr
     let header = SegmentHeader { id, number: 1, previous_bytes: 0, before: before.clone() };
     let (path, file) = segment::create(dir, &header)?;
     Ok((before, SegmentFile { path, file, header, bytes: HEADER_BYTES }, Index::default()))
+}
+
+/// Creates a directory and its missing ancestors. A new directory is durable only once its parent is synced.
+pub(super) fn create_directory(dir: &Path) -> std::io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    fs::create_dir_all(&dir)?;
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 /// Verifies the last segment, truncates its torn end, and returns the end of the spool.

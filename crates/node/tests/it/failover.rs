@@ -128,6 +128,9 @@ async fn a_primary_that_cannot_decode_its_wal_is_replaced() {
         create function unprintable_out(unprintable) returns cstring language internal strict as 'trigger_out';
         create type unprintable (input = unprintable_in, output = unprintable_out, like = int4);
         alter table counted add u unprintable";
+    // The agent must not omit the row without reporting it.
+    let unreportable = "set session_replication_role = replica; alter table synapsedb.quarantine add check (false)";
+    cluster.node(1).agent_server().sql(unreportable).await;
     cluster.node(1).agent_server().sql(unprintable).await;
     let session = router(&cluster, 2).session().await;
     let update = session.rows("update counted set v = 100, u = '1'");

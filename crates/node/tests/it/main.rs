@@ -99,6 +99,7 @@ mod tls;
 mod tls_required;
 mod two_phase;
 mod txn_commands;
+mod undecodable;
 mod uninstalling;
 mod update;
 mod upkeep;

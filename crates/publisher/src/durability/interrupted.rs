@@ -13,10 +13,14 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::Config;
-use synapsedb_pg::client::connect;
+use synapsedb_pg::client::{Client, connect};
+use synapsedb_replica::queries;
 use synapsedb_replica::this_node::ThisNode;
 
 use super::{Durability, settings};
+
+/// The `application_name` of the session with which the publisher decodes a transaction directly from the WAL.
+pub(crate) const FALLBACK_SESSION: &str = "synapsedb fallback decoder";
 
 const SERVICE: &str = "replication.confirm";
 
@@ -27,8 +31,17 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval shortly after a cancellation. `VACUUM FULL` commits once per catalog.
 const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The process and the time of each cancellation that no router has asked about, in any database.
-static CANCELED: Mutex<Vec<(u32, Instant)>> = Mutex::new(Vec::new());
+/// The cancellations that no router has had confirmed, in any database.
+static CANCELED: Mutex<Vec<CanceledWait>> = Mutex::new(Vec::new());
+
+struct CanceledWait {
+    pid: u32,
+    /// Unknown for `COMMIT PREPARED`.
+    xid: Option<u32>,
+    at: Instant,
+    /// Whether the members may receive only part of the transaction.
+    is_partial: bool,
+}
 
 /// Cancels the waits of the commits that block the publisher of any database, until the server fails.
 pub async fn unblock_publishers(node: &ThisNode) -> Result<()> {
@@ -44,18 +57,45 @@ pub async fn unblock_publishers(node: &ThisNode) -> Result<()> {
         let blockers = include_str!("sql/publisher_blockers.sql");
         let blockers = match writers.is_empty() {
             true => Vec::new(),
-            false => client.query_again(blockers, &[&settings::STANDBY]).await?,
+            false => client.query_again(blockers, &[&settings::STANDBY, &FALLBACK_SESSION]).await?,
         };
         for row in blockers {
-            let pid: i32 = row.get(0);
-            CANCELED.lock().push((pid.cast_unsigned(), *last.insert(Instant::now())));
-            tracing::info!(pid, "canceling the wait of a commit whose locks block decoding");
-            client.execute(include_str!("sql/cancel_commit_wait.sql"), &[&pid]).await?;
+            last = Some(Instant::now());
+            cancel(&client, row.get(0), row.get(1)).await?;
         }
-        CANCELED.lock().retain(|(_, at)| at.elapsed() < TIMEOUT);
+        CANCELED.lock().retain(|wait| wait.at.elapsed() < TIMEOUT);
         let is_recent = last.is_some_and(|at| at.elapsed() < 4 * INTERVAL);
         tick::rest(if is_recent { SHORT_INTERVAL } else { INTERVAL }).await;
     }
+}
+
+/// Waits until a committed transaction is visible, and cancels its wait for other members if necessary.
+pub(crate) async fn make_visible(client: &Client, xid: u32, is_prepared: bool) -> Result<()> {
+    let (sessions, xids) = (include_str!("sql/committing_sessions.sql"), vec![i64::from(xid)]);
+    while !client.query_one(queries::VISIBLE_COMMITS, &[&xids]).await?.get::<_, bool>(0) {
+        let waiting = client.query(sessions, &[&xid, &is_prepared]).await?;
+        for row in waiting {
+            cancel(client, row.get(0), row.get(1)).await?;
+        }
+        tokio::time::sleep(SHORT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Keeps the routers from acknowledging a transaction whose wait was canceled. Must precede its publication.
+pub(crate) fn withhold_confirmation(xid: u32) {
+    for wait in CANCELED.lock().iter_mut() {
+        wait.is_partial |= wait.xid.is_none_or(|canceled| canceled == xid);
+    }
+}
+
+async fn cancel(client: &Client, pid: i32, xid: Option<u32>) -> Result<()> {
+    let wait =
+        CanceledWait { pid: pid.cast_unsigned(), xid, at: Instant::now(), is_partial: false };
+    CANCELED.lock().push(wait);
+    tracing::info!(pid, "canceling the wait of a commit that blocks decoding");
+    client.execute(include_str!("sql/cancel_commit_wait.sql"), &[&pid]).await?;
+    Ok(())
 }
 
 /// Responds to the routers of other nodes.
@@ -74,9 +114,17 @@ pub async fn confirm(durability: &Durability, node: NodeId, pid: u32) -> bool {
 }
 
 async fn confirm_locally(durability: &Durability, pid: u32) -> bool {
-    if CANCELED.lock().extract_if(.., |(canceled, _)| *canceled == pid).next().is_none() {
+    if !CANCELED.lock().iter().any(|wait| wait.pid == pid) {
         return false;
     }
+    let is_confirmed = confirm_earlier_commits(durability, pid).await;
+    let mut canceled = CANCELED.lock();
+    let is_partial = canceled.extract_if(.., |wait| wait.pid == pid && wait.is_partial).count() > 0;
+    let is_known = canceled.extract_if(.., |wait| wait.pid == pid).next().is_some();
+    is_confirmed && is_known && !is_partial
+}
+
+async fn confirm_earlier_commits(durability: &Durability, pid: u32) -> bool {
     let commit = async {
         let own = durability.node.postgres.local().named("synapsedb confirmation");
         // The login waits while the interrupted command locks further catalogs.

@@ -11,6 +11,7 @@ use synapsedb_pg::text_conversion::{self, TextConverter};
 use synapsedb_pg::{Error, ErrorKind};
 use synapsedb_replica::config::Config;
 
+use super::fallback::FallbackFailed;
 use super::streamed::UnknownOrigin;
 
 /// How long streaming stays off after a transaction that could not be streamed. Each change restarts the decoding.
@@ -72,14 +73,35 @@ impl Decoder {
     }
 }
 
-/// Whether the server rejected a request for a reason other than a shutdown, a cancellation, a lock or a lack of
-/// resources. Such an error recurs whenever the same WAL is decoded.
+/// The context of an error that the contents of the WAL have caused in a running stream.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("logical decoding failed after {position}")]
+pub(super) struct StreamFailure {
+    /// Every earlier commit has been handled.
+    pub(super) position: Lsn,
+    /// Whether the stream had already found the spool's last transaction in the WAL.
+    pub(super) is_spool_verified: bool,
+}
+
+/// Whether an error can recur whenever the same WAL is decoded, unlike a shutdown, a cancellation, a lock or a lack of
+/// resources.
 pub fn is_decoding_error(error: &anyhow::Error) -> bool {
-    const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
+    error.is::<FallbackFailed>() || sqlstate(error).is_some_and(|code| !is_transient(code))
+}
+
+/// The code of an error that the server has reported.
+pub(super) fn sqlstate(error: &anyhow::Error) -> Option<&str> {
     let error = error.downcast_ref::<Error>().filter(|error| error.kind() == ErrorKind::Server);
-    error.and_then(Error::server_error).is_some_and(|error| {
-        !TRANSIENT_CLASSES.iter().any(|class| error.sqlstate.as_str().starts_with(class))
-    })
+    error.and_then(Error::sqlstate)
+}
+
+/// Whether an error is due to the data, and not to the state of the server, its files or its configuration.
+pub(super) fn is_data_error(sqlstate: &str) -> bool {
+    !is_transient(sqlstate) && !matches!(sqlstate.get(..2), Some("25" | "28" | "58" | "F0"))
+}
+
+fn is_transient(sqlstate: &str) -> bool {
+    matches!(sqlstate.get(..2), Some("08" | "40" | "53" | "55" | "57"))
 }
 
 impl DecodingMode {
@@ -95,22 +117,26 @@ impl DecodingMode {
         matches!(self, Self::Streaming) && config.streaming_threshold_bytes > 0
     }
 
-    /// The form in which the stream can get past this error, if there is one.
+    /// Suspends streaming at least until the stream has passed a position.
+    pub(super) fn at_commit(through: Lsn) -> Self {
+        Self::AtCommit { through, until: Instant::now() + STREAMING_PAUSE }
+    }
+
+    /// The form in which the server may get past this error, if there is one.
     pub(super) fn after(self, error: &anyhow::Error, config: &Config) -> Option<Self> {
-        let at_commit =
-            |through| Self::AtCommit { through, until: Instant::now() + STREAMING_PAUSE };
         if let Some(UnknownOrigin { commit_lsn }) = error.downcast_ref() {
             tracing::info!("{error}; decoding it again without streaming");
-            return Some(at_commit(*commit_lsn));
+            return Some(Self::at_commit(*commit_lsn));
         }
-        if matches!(self, Self::Binary)
-            || !error.downcast_ref().is_some_and(text_conversion::is_too_long)
-        {
+        if matches!(self, Self::Binary) || !error.is::<StreamFailure>() {
             return None;
         }
         if self.streams(config) {
-            // The transaction may still be rolled back, and the binary form would then never end.
-            return Some(at_commit(Lsn::ZERO));
+            // The transaction may still be running, and may be rolled back.
+            return Some(Self::at_commit(Lsn::ZERO));
+        }
+        if !error.downcast_ref().is_some_and(text_conversion::is_too_long) {
+            return None;
         }
         tracing::info!("a row is too large for text format; decoding it in binary format");
         Some(Self::Binary)
@@ -122,6 +148,23 @@ impl DecodingMode {
             Self::Streaming => false,
             Self::AtCommit { through, until } => read > through && Instant::now() >= until,
             Self::Binary => met_long_row,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_of_the_server_are_not_attributed_to_the_data() {
+        for code in
+            ["08006", "40P01", "53100", "53200", "55P03", "57014", "57P01", "58030", "58P01"]
+        {
+            assert!(!is_data_error(code), "{code}");
+        }
+        for code in ["0A000", "22P07", "54000", "XX000"] {
+            assert!(is_data_error(code), "{code}");
         }
     }
 }

@@ -5,15 +5,18 @@
 //! durable beyond their end.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_replica::this_node::ThisNode;
+use synapsedb_spool::SpoolError;
 
 /// The prefix of the messages. Their content is `open <pid> <Unix time in microseconds>` or `close <pid>`.
 pub(super) const PREFIX: &str = "synapsedb.bracket";
@@ -25,9 +28,33 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct EndpointRanges {
     list: Vec<EndpointRange>,
-    file: File,
-    is_synced: bool,
+    stored: Arc<RangeFile>,
+    /// How often the file was written.
+    writes: u64,
     checked: Option<Instant>,
+}
+
+/// The file of the ranges, which a background sync shares.
+#[derive(Debug)]
+struct RangeFile {
+    file: File,
+    path: PathBuf,
+    /// How many of the writes are durable.
+    synced_writes: AtomicU64,
+}
+
+impl RangeFile {
+    fn sync(&self, writes: u64) -> io::Result<()> {
+        self.file.sync_data()?;
+        // The file may be new.
+        if let (0, Some(directory)) =
+            (self.synced_writes.load(Ordering::Acquire), self.path.parent())
+        {
+            File::open(directory)?.sync_all()?;
+        }
+        self.synced_writes.fetch_max(writes, Ordering::Release);
+        Ok(())
+    }
 }
 
 /// The WAL range between one session's `open` and `close` messages.
@@ -54,7 +81,31 @@ impl EndpointRanges {
         // Only the first line is current: the file never shrinks, because a joining node may be copying it.
         let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
         let list = serde_json::from_slice(line).unwrap_or_default();
-        Ok(Self { list, file, is_synced: true, checked: None })
+        let stored =
+            Arc::new(RangeFile { file, path: path.to_owned(), synced_writes: AtomicU64::new(0) });
+        let mut ranges = Self { list, stored, writes: 0, checked: None };
+        if !ranges.list.is_empty() {
+            // The earlier publisher's last sync may have failed.
+            ranges.save()?;
+        }
+        Ok(ranges)
+    }
+
+    /// Whether the ranges would survive a power failure.
+    pub(super) fn is_synced(&self) -> bool {
+        self.stored.synced_writes.load(Ordering::Acquire) == self.writes
+    }
+
+    /// Makes the current ranges durable, unless they are.
+    pub(super) fn sync(&self) -> impl Future<Output = Result<(), SpoolError>> + Send + use<> {
+        let (stored, writes) = ((!self.is_synced()).then(|| self.stored.clone()), self.writes);
+        async move {
+            let Some(stored) = stored else { return Ok(()) };
+            let path = stored.path.clone();
+            let synced = tokio::task::spawn_blocking(move || stored.sync(writes)).await;
+            let synced = synced.unwrap_or_else(|stopped| Err(io::Error::other(stopped)));
+            synced.map_err(|source| SpoolError::io("sync", &path, source))
+        }
     }
 
     /// Takes a message of the stream, which may be repeated after a restart. Malformed messages are ignored.
@@ -107,11 +158,6 @@ impl EndpointRanges {
             Ok(Err(error)) => tracing::debug!("could not check endpoint ranges: {error:#}"),
             Err(_) => tracing::debug!("could not check endpoint ranges: timeout"),
         }
-        if !std::mem::replace(&mut self.is_synced, true) {
-            let file = self.file.try_clone()?;
-            let synced = tokio::task::spawn_blocking(move || file.sync_data()).await?;
-            synced.context("could not sync the file of endpoint ranges")?;
-        }
         Ok(())
     }
 
@@ -137,8 +183,8 @@ impl EndpointRanges {
     fn save(&mut self) -> Result<()> {
         let mut line = serde_json::to_vec(&self.list)?;
         line.push(b'\n');
-        self.is_synced = false;
-        let written = self.file.write_all_at(&line, 0);
+        self.writes += 1;
+        let written = self.stored.file.write_all_at(&line, 0);
         written.context("could not write the file of endpoint ranges")
     }
 }
@@ -147,6 +193,19 @@ impl EndpointRanges {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[tokio::test]
+    async fn a_sync_covers_only_the_messages_before_its_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ranges = EndpointRanges::load(&dir.path().join("brackets")).unwrap();
+        ranges.message(Lsn(10), b"open 7 1").unwrap();
+        let sync = ranges.sync();
+        ranges.message(Lsn(20), b"open 8 1").unwrap();
+        sync.await.unwrap();
+        assert!(!ranges.is_synced());
+        ranges.sync().await.unwrap();
+        assert!(ranges.is_synced());
+    }
 
     #[test]
     fn ranges_survive_a_restart_and_repeated_messages() {

@@ -9,6 +9,7 @@ mod copy;
 mod decoding;
 pub(crate) mod endpoint;
 mod endpoint_ranges;
+mod fallback;
 mod feedback;
 mod new_databases;
 mod origin;
@@ -41,9 +42,10 @@ use synapsedb_pg::text_conversion::TextConverter;
 use tokio::time::Instant;
 
 use self::batching::ReadBatcher;
-use self::decoding::Decoder;
+use self::decoding::{Decoder, StreamFailure};
 pub use self::decoding::{DecodingMode, is_decoding_error};
 use self::endpoint::EndpointMarks;
+use self::fallback::FallbackFailed;
 use self::feedback::Feedback;
 use self::new_databases::DatabaseDetector;
 use self::origin::StreamOrigin;
@@ -80,15 +82,46 @@ pub async fn run(
     decoding: &mut DecodingMode,
     stop: &Shutdown,
 ) -> Result<()> {
+    let mut next = Restart::default();
     loop {
-        *decoding = match read(recent, durability, writer, *decoding, stop).await {
+        let restart = std::mem::take(&mut next);
+        let error = match read(recent, durability, writer, *decoding, restart, stop).await {
             Ok(()) if stop.is_cancelled() || matches!(decoding, DecodingMode::Streaming) => {
                 return Ok(());
             }
-            Ok(()) => DecodingMode::Streaming,
-            Err(error) => decoding.after(&error, &recent.node.config).ok_or(error)?,
+            Ok(()) => {
+                *decoding = DecodingMode::Streaming;
+                continue;
+            }
+            Err(error) => error,
+        };
+        let failure = error.downcast_ref::<StreamFailure>().copied();
+        next.is_spool_verified = failure.is_some_and(|failure| failure.is_spool_verified);
+        *decoding = match (decoding.after(&error, &recent.node.config), failure) {
+            // The stream has failed within the spool's last transaction, which the next stream omits.
+            (_, Some(failure))
+                if failure.is_spool_verified && failure.position < writer.tail().end_lsn =>
+            {
+                DecodingMode::at_commit(Lsn::ZERO)
+            }
+            (Some(mode), _) => mode,
+            (None, Some(failure)) => {
+                tracing::warn!("{error:#}; decoding the next transaction directly from the WAL");
+                next.undecodable = Some(failure.position);
+                DecodingMode::at_commit(Lsn::ZERO)
+            }
+            (None, None) => return Err(error),
         };
     }
+}
+
+/// What a stream that has just failed passes on to the next one.
+#[derive(Clone, Copy, Default)]
+struct Restart {
+    /// Whether the spool's last transaction, which may be undecodable as well, need not be read again.
+    is_spool_verified: bool,
+    /// The server cannot decode the first commit at or after this position.
+    undecodable: Option<Lsn>,
 }
 
 /// Publishes as [`run`], until this form of the stream is no longer needed.
@@ -97,6 +130,7 @@ async fn read(
     durability: &Durability,
     writer: &mut Writer,
     decoding: DecodingMode,
+    restart: Restart,
     stop: &Shutdown,
 ) -> Result<()> {
     writer.abort();
@@ -106,7 +140,6 @@ async fn read(
         recent.node.identity.node,
         recent.node.identity.incarnation,
     );
-    let local = recent.node.postgres.local();
     let tail = writer.tail();
     let last = recent.history().commit(recent.node.identity.node, tail.commit_lsn);
     last.iter().for_each(|commit| recent.node.clock.committed(commit.time));
@@ -119,13 +152,45 @@ async fn read(
     let own = recent.spools.get(recent.node.identity.node);
     let last = own.and_then(|(_, spool)| guard::last(&spool));
     // If the slot is before the spool's last transaction, the WAL must contain that transaction.
-    let expected = last.filter(|mark| slot_lsn <= mark.commit_lsn);
+    let expected = last.filter(|mark| slot_lsn <= mark.commit_lsn && !restart.is_spool_verified);
     let from = expected.map_or(slot_lsn.max(tail.end_lsn), |mark| mark.commit_lsn);
     if !guard::pass(recent, &slot, tail.commit_lsn, slot_lsn, from, stop).await? {
         return Ok(());
     }
     let detector = DatabaseDetector::new(&recent.node, slot_lsn).await?;
     recent.node.activity.slot_is_there();
+    let mut decoded = None;
+    if let Some(position) = restart.undecodable {
+        let decode = Box::pin(fallback::decode(recent, &slot, position, tail.commit_lsn));
+        let Some(result) = stop.run_until_cancelled(decode).await else { return Ok(()) };
+        decoded = Some(result.context(FallbackFailed)?);
+    }
+    let start = decoded.as_ref().map_or(from, |decoded| decoded.commit.end_lsn);
+    let (stream, decoder) = connect(recent, &slot, start, decoding).await?;
+    let mut publisher =
+        Publisher::new(recent, durability, writer, stream, decoder, from, expected)?;
+    publisher.feedback.detector = detector;
+    if let Some(decoded) = decoded {
+        publisher.prepend(decoded)?;
+    }
+    publisher.endpoint.ranges.sync().await?;
+    let Err(error) = publisher.follow(stop).await else { return Ok(()) };
+    if publisher.streamed.is_replaying()
+        || !decoding::sqlstate(&error).is_some_and(decoding::is_data_error)
+    {
+        return Err(error);
+    }
+    Err(error.context(publisher.end_failed_stream().await?))
+}
+
+/// Starts the stream of the transactions that commit at or after `start`.
+async fn connect(
+    recent: &RecentWrites,
+    slot: &str,
+    start: Lsn,
+    decoding: DecodingMode,
+) -> Result<(Stream, Decoder)> {
+    let local = recent.node.postgres.local();
     let mut standby = local.named(recent.node.database().qualify(settings::STANDBY));
     // A walsender reports empty transactions immediately only if its own commits would be synchronous.
     standby.options.retain(|(name, _)| name != "synchronous_commit");
@@ -135,15 +200,11 @@ async fn read(
         let kib = format!("{}kB", memory_bytes >> 10);
         standby.options.push(("logical_decoding_work_mem".to_owned(), kib));
     }
-    let stream = Stream::start(&standby, &slot, from, "synapsedb", options)
+    let stream = Stream::start(&standby, slot, start, "synapsedb", options)
         .await
         .with_context(|| format!("could not start logical decoding on slot {slot}"))?;
     let texts = if options.binary { Some(TextConverter::connect(&local).await?) } else { None };
-    let decoder = Decoder::new(decoding, texts);
-    let mut publisher =
-        Publisher::new(recent, durability, writer, stream, decoder, from, expected)?;
-    publisher.feedback.detector = detector;
-    publisher.follow(stop).await
+    Ok((stream, Decoder::new(decoding, texts)))
 }
 
 /// The server's next event; nothing while a streamed transaction is replayed. Cancel safe.
@@ -286,9 +347,9 @@ impl<'a> Publisher<'a> {
                     }
                     tick.stir();
                     if self.syncer.is_dirty() && self.hurry() {
-                        match self.feedback.is_only_waiter() {
+                        match self.feedback.is_only_waiter() && self.endpoint.ranges.is_synced() {
                             true => self.syncer.start_urgently(self.writer).await,
-                            false => self.syncer.start(self.writer),
+                            false => self.start_sync(),
                         }
                     }
                     self.serve_other_databases().await?;
@@ -301,7 +362,7 @@ impl<'a> Publisher<'a> {
                     self.feedback.synced(tail?.end_lsn);
                     self.recent.node.metrics.spool_syncs.inc();
                     if self.syncer.is_dirty() && self.hurry() {
-                        self.syncer.start(self.writer);
+                        self.start_sync();
                     }
                     self.confirm(false).await?;
                 }
@@ -314,7 +375,7 @@ impl<'a> Publisher<'a> {
                     self.checkpoint_if_due()?;
                     if self.syncer.is_dirty() && (self.hurry() || synced_at.elapsed() >= sync_interval) {
                         synced_at = Instant::now();
-                        self.syncer.start(self.writer);
+                        self.start_sync();
                     }
                     // The server's requests for a reply are not read during a replay.
                     self.confirm(self.streamed.is_replaying()).await?;
@@ -322,6 +383,21 @@ impl<'a> Publisher<'a> {
                 }
             }
         }
+    }
+
+    /// Discards the open transaction and records the position, so that the next stream resumes at the failure.
+    async fn end_failed_stream(&mut self) -> Result<StreamFailure> {
+        let position = match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
+            OpenTransaction::Idle => self.position.lsn(),
+            OpenTransaction::Local { .. }
+            | OpenTransaction::Applied { .. }
+            | OpenTransaction::Known => self.begun.0,
+        };
+        self.writer.abort();
+        self.endpoint.ranges.sync().await?;
+        self.checkpoint_if(true)?;
+        self.show()?;
+        Ok(StreamFailure { position, is_spool_verified: self.expected.is_none() })
     }
 
     /// Keeps this stream from delaying the commits of other databases, which share the server's synchronous position.
@@ -334,7 +410,7 @@ impl<'a> Publisher<'a> {
             self.durability.expect_waiting();
             self.checkpoint_if(true)?;
             if self.syncer.is_dirty() {
-                self.syncer.start(self.writer);
+                self.start_sync();
             }
         }
         Ok(())
@@ -580,7 +656,7 @@ impl<'a> Publisher<'a> {
 
     async fn truncate(&mut self, body: &Bytes) -> Result<()> {
         // Applied transactions are not published, so their tables need no catalog query.
-        if !matches!(self.open, OpenTransaction::Local { .. }) {
+        if self.is_paused || !matches!(self.open, OpenTransaction::Local { .. }) {
             return Ok(());
         }
         let Message::Change(change) = pgoutput::decode(body)
@@ -673,7 +749,12 @@ impl<'a> Publisher<'a> {
         self.durability.hurry() > Class::Local
     }
 
+    fn start_sync(&mut self) {
+        self.syncer.start(self.writer, &self.endpoint.ranges);
+    }
+
     async fn sync(&mut self) -> Result<()> {
+        self.endpoint.ranges.sync().await?;
         self.writer.show()?;
         let Tail { end_lsn, .. } = self.writer.sync().await?;
         self.feedback.synced(end_lsn);

@@ -28,7 +28,12 @@ impl Publisher<'_> {
     pub(super) fn row(&mut self, body: &Bytes) -> Result<()> {
         let id = recent::relation_id(body);
         match self.relations.get(id) {
-            Some(relation) if self.is_paused && relation.kind == RelationKind::Replicated => {
+            Some(relation)
+                if self.is_paused
+                    && relation.kind == RelationKind::Replicated
+                    && !relation.is_agents
+                    && !relation.is_policy =>
+            {
                 return Ok(());
             }
             Some(relation) if relation.is_policy => self.recent.catalog_changed(),

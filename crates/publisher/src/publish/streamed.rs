@@ -15,6 +15,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_replica::this_node::origin::{is_internal, parse_origin_name};
 
 use super::Publisher;
+use super::fallback::DecodedTransaction;
 use super::staging::{StagedMessages, Staging};
 use super::unused_rows::{self, RowUse};
 
@@ -228,6 +229,16 @@ impl Publisher<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Starts the replay of a transaction that precedes the stream.
+    pub(super) fn prepend(&mut self, decoded: DecodedTransaction) -> Result<()> {
+        for (lsn, content) in &decoded.range_messages {
+            self.endpoint.ranges.message(*lsn, content)?;
+        }
+        let transaction = Transaction { staging: decoded.messages, ..Transaction::default() };
+        self.streamed.transactions.insert(decoded.commit.xid, transaction);
+        self.streamed.start_replay(decoded.commit, decoded.origin)
     }
 
     /// Replays the next part of a committed transaction.

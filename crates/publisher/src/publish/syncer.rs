@@ -2,6 +2,8 @@
 
 use synapsedb_spool::{SpoolError, SyncFuture, Tail, Writer, synced};
 
+use super::endpoint_ranges::EndpointRanges;
+
 /// The sync in progress, and whether another sync is needed.
 #[derive(Default)]
 pub(super) struct Syncer {
@@ -24,16 +26,21 @@ impl Syncer {
         !self.is_dirty && self.running.is_none()
     }
 
-    /// Starts a sync unless one is in progress. The next sync covers what is spooled in the meantime.
-    pub(super) fn start(&mut self, writer: &Writer) {
+    /// Starts a sync unless one is in progress. The next sync covers what is spooled in the meantime. The ranges
+    /// are synced first, because a restart does not read the WAL before the end of the spool again.
+    pub(super) fn start(&mut self, writer: &Writer, ranges: &EndpointRanges) {
         if self.running.is_none() {
             self.is_dirty = false;
-            self.running = Some(Box::pin(writer.sync()));
+            let (ranges, spool) = (ranges.sync(), writer.sync());
+            self.running = Some(Box::pin(async move {
+                ranges.await?;
+                spool.await
+            }));
         }
     }
 
-    /// Like [`Syncer::start`], for a commit that waits. The sync may block the thread, so the tasks that send the
-    /// commit to the peers run first.
+    /// Like [`Syncer::start`], for a commit that waits while the ranges are synced. The sync may block the thread, so
+    /// the tasks that send the commit to the peers run first.
     pub(super) async fn start_urgently(&mut self, writer: &Writer) {
         if self.running.is_none() {
             tokio::task::yield_now().await;

@@ -124,7 +124,7 @@ pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
             false => quarantined.to_string(),
         };
         warnings.push(format!(
-            "{count} changes from other nodes could not be applied and are in quarantine: see \
+            "{count} changes could not be applied or published and are in quarantine: see \
              `synapsedb repl quarantine`"
         ));
     }

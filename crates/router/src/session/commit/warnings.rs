@@ -175,7 +175,8 @@ fn canceled_wait() -> Bytes {
         message: "the wait for other members to confirm the commit was cancelled; the transaction is committed \
                   on its node, but may be discarded in a failover"
             .to_owned(),
-        hint: "Check whether the transaction took effect before retrying it.".to_owned(),
+        hint: "Check whether the transaction took effect before retrying it. If some of its rows could not be \
+               replicated, `synapsedb repl quarantine` lists them.".to_owned(),
     };
     failure.error()
 }

@@ -1,0 +1,153 @@
+//! Transactions that PostgreSQL cannot decode: everything but their unprintable rows is replicated.
+
+use synapsedb_dev::{Cluster, eventually};
+
+use crate::failover::{self, primary, says};
+use crate::{NOTICED, binary, databases};
+
+const SCRIPT: &str = include_str!("undecodable.sql");
+const LEDGER: &str = "select id from ledger order by id";
+const REPORTED: &str =
+    "select table_name, substring(reason from 'keys: [(]([0-9]+)') from synapsedb.quarantine
+    where kind = 'undecodable' order by id";
+
+/// The part of the script that follows the comment with this number.
+fn script(part: usize) -> &'static str {
+    SCRIPT.split("\n-- ").nth(part).unwrap().split_once('\n').unwrap().1
+}
+
+/// Writes a row that can be replicated and a row that cannot.
+fn write(id: u32) -> String {
+    format!("insert into bad values ({id}, '1'); insert into ledger values ({id})")
+}
+
+async fn cluster() -> Cluster {
+    let cluster = binary().cluster(3).await;
+    failover::make_primary(&cluster, 1).await;
+    cluster.node(1).agent_server().sql(script(0)).await;
+    cluster.all_show("select count(*) from ledger", &["0"]).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_fail_only_their_own_commits_and_every_node_stays_in_service() {
+    let cluster = cluster().await;
+    let (endpoint, origin) = (cluster.write_endpoint(), cluster.node(1));
+    let (open, prepared) = (endpoint.session().await, endpoint.session().await);
+    open.rows("begin; insert into ledger values (10)").await.unwrap();
+    prepared.rows(&format!("begin; {}; prepare transaction 'p'", write(4))).await.unwrap();
+    for id in 1..=3 {
+        assert_eq!(endpoint.sqlstate(&write(id)).await, "08007");
+    }
+    let error = prepared.rows("commit prepared 'p'").await.unwrap_err();
+    assert_eq!(error.code().unwrap().code(), "08007");
+    open.rows("commit").await.unwrap();
+    endpoint.sql(&format!("set synchronous_commit = off; {}", write(5))).await;
+    cluster.node(2).sql(&write(6)).await;
+    cluster.all_show(LEDGER, &["1", "2", "3", "4", "5", "6", "10"]).await;
+    assert_eq!(origin.rows(REPORTED).await, ["bad|1", "bad|2", "bad|3", "bad|4", "bad|5"]);
+    assert_eq!(cluster.node(2).rows(REPORTED).await, ["bad|6"]);
+    assert_eq!(origin.value("select count(*) from bad").await, "5");
+    says(&cluster, &["status"], "are in quarantine").await;
+    says(&cluster, &["repl", "quarantine"], "undecodable").await;
+    assert_eq!(primary(origin).await, 1);
+    cluster.wait_ready().await;
+
+    endpoint.sql("update bad set v = null").await;
+    cluster.node(2).sql("delete from bad where id = 6").await;
+    cluster.all_show("select count(*) from bad", &["5"]).await;
+    cluster.command(&["repl", "skip", "--all", "--node", "1", "--yes"]);
+    endpoint.sql("drop table bad").await;
+    cluster.all_show(REPORTED, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_other_change_of_the_transaction_is_replicated() {
+    let cluster = cluster().await;
+    let origin = cluster.node(1);
+    origin.sql(script(1)).await;
+    origin
+        .agent_server()
+        .sql(&format!("set wal_compression = on; begin; {} commit", script(2)))
+        .await;
+    for table in ["created", "wide", "keyless", "emptied", "rewritten", "parted"] {
+        let digest = format!("select count(*), sum(hashtext(t::text)) from {table} t");
+        cluster.all_show_as(1, &digest).await;
+    }
+    assert_eq!(cluster.node(2).rows("select id from bad order by id").await, ["1", "3"]);
+    assert_eq!(origin.rows(REPORTED).await, ["bad|2"]);
+    cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
+
+    // Rows that precede a rewrite cannot be attributed to their table.
+    origin
+        .sql(&format!(
+            "{}; insert into rewritten values (3); alter table rewritten alter a type int",
+            write(7)
+        ))
+        .await;
+    cluster.all_show(LEDGER, &["7"]).await;
+    assert_eq!(
+        origin
+            .value("select count(*) from synapsedb.quarantine where table_name = 'rewritten'")
+            .await,
+        "1"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_transaction_is_reported_only_if_it_commits() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    node.configure("replication.streaming_threshold_bytes", 65_536);
+    cluster.start().await;
+    node.agent_server().sql(script(0)).await;
+    let session = node.session().await;
+    let large =
+        format!("begin; {}; insert into ledger select generate_series(100, 5000)", write(1));
+    session.rows(&large).await.unwrap();
+    cluster
+        .write_endpoint()
+        .sql("set synchronous_commit = on; insert into ledger values (2)")
+        .await;
+    session.rows(&format!("rollback; {large}; commit")).await.unwrap();
+    cluster.all_show(REPORTED, &["bad|1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn interrupted_decoding_resumes_without_loss_or_duplicates() {
+    let cluster = cluster().await;
+    failover::pause(&cluster).await;
+    let (origin, admin) = (cluster.node(2), cluster.node(2).agent_server());
+    let blocker = admin.session().await;
+    blocker.rows("begin; lock synapsedb.quarantine in share mode").await.unwrap();
+    origin.sql(&write(1)).await;
+    origin.sql(&write(2)).await;
+    let cancel = "select pg_cancel_backend(pid) from pg_stat_activity
+        where application_name = 'synapsedb fallback decoder' and wait_event_type = 'Lock'";
+    eventually("the report waits", NOTICED, async || admin.shows(cancel, &["t"]).await).await;
+    assert_eq!(cluster.node(1).value("select count(*) from ledger").await, "0");
+    // The second crash returns the slot to a position before the published transactions.
+    for (id, expected) in [(3, "3"), (4, "4")] {
+        origin.kill_agent();
+        origin.kill_postgres();
+        origin.start();
+        cluster.wait_ready().await;
+        origin.sql(&write(id)).await;
+        cluster.all_show("select count(*) from ledger", &[expected]).await;
+    }
+    assert_eq!(origin.rows(REPORTED).await, ["bad|1", "bad|2", "bad|3", "bad|4"]);
+    cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_additional_database_gets_past_the_transaction() {
+    let cluster = binary().cluster(3).await;
+    failover::make_primary(&cluster, 1).await;
+    databases::create_shop(&cluster).await;
+    cluster.node(1).agent_server().in_database("shop").sql(script(0)).await;
+    let endpoint = cluster.write_endpoint().in_database("shop");
+    assert_eq!(endpoint.sqlstate(&write(1)).await, "08007");
+    // Nothing is missing here, so the commit is acknowledged.
+    endpoint.sql(&format!("{}; drop table bad", write(2))).await;
+    databases::all_show(&cluster, "shop", LEDGER, &["1", "2"]).await;
+}

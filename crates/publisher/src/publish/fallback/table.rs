@@ -1,0 +1,109 @@
+//! Describes a table from the current catalogs. Any row in the table's current file can be read with this description.
+
+use anyhow::Result;
+use bytes::{BufMut as _, Bytes};
+use synapsedb_core::change::Column;
+use synapsedb_pg::client::Client;
+use synapsedb_pg::pgoutput::{self, Message};
+use synapsedb_pg::wal::tuple::Storage;
+use synapsedb_replica::this_node::clock::sql_time;
+
+use super::transaction::Transaction;
+use crate::publish::relations::RelationKind;
+use crate::publish::unused_rows::RowUse;
+
+/// A table whose rows the publisher uses.
+pub(super) struct Table {
+    pub(super) oid: u32,
+    pub(super) schema: String,
+    pub(super) name: String,
+    replica_identity: i8,
+    /// Whether a later transaction may have changed the definition.
+    pub(super) is_altered_since: bool,
+    /// All attributes, including those that are not published.
+    pub(super) layout: Vec<Storage>,
+    attributes: Vec<Attribute>,
+}
+
+/// A published column.
+pub(super) struct Attribute {
+    /// Its index in a stored row.
+    pub(super) index: usize,
+    pub(super) column: Column,
+    pub(super) in_primary_key: bool,
+    /// Its value in the rows that are older than the column, as an array with one element.
+    pub(super) missing: Option<Bytes>,
+}
+
+impl Table {
+    /// `None` if the relation does not exist, or the publisher ignores its rows in this transaction.
+    pub(super) async fn load(
+        client: &Client,
+        oid: u32,
+        transaction: &Transaction,
+    ) -> Result<Option<Self>> {
+        let commit = &transaction.commit;
+        let (sql, time) = (include_str!("sql/table.sql"), sql_time(commit.header.commit_time));
+        let found =
+            client.query_again(sql, &[&oid, &commit.header.xid, &time, &commit.xids]).await?;
+        let Some(row) = found.first() else { return Ok(None) };
+        let mut table = Self {
+            oid,
+            schema: row.get(0),
+            name: row.get(1),
+            replica_identity: row.get(2),
+            is_altered_since: row.get(3),
+            layout: Vec::new(),
+            attributes: Vec::new(),
+        };
+        let rows = client.query_again(include_str!("sql/attributes.sql"), &[&oid]).await?;
+        for (index, row) in rows.iter().enumerate() {
+            table.layout.push(Storage {
+                bytes: usize::try_from(row.get::<_, i16>("bytes")).ok(),
+                alignment: usize::try_from(row.get::<_, i32>("alignment"))?,
+            });
+            if row.get::<_, bool>("is_published") {
+                let column = Column {
+                    name: row.get("name"),
+                    in_key: row.get("in_identity"),
+                    type_oid: row.get("type_oid"),
+                    type_modifier: row.get("type_modifier"),
+                };
+                let missing = row.get::<_, Option<Vec<u8>>>("missing").map(Bytes::from);
+                table.attributes.push(Attribute {
+                    index,
+                    column,
+                    in_primary_key: row.get("in_primary_key"),
+                    missing,
+                });
+            }
+        }
+        let message = table.relation_message(table.layout.len());
+        let Message::Relation(relation) = pgoutput::decode(&message)? else { return Ok(None) };
+        let is_used = RelationKind::of(&relation) != RelationKind::Internal
+            && !RowUse::of(&relation).is_unused(transaction.is_applied());
+        Ok(is_used.then_some(table))
+    }
+
+    /// The published columns among the first `width` attributes.
+    pub(super) fn published(&self, width: usize) -> &[Attribute] {
+        &self.attributes[..self.attributes.partition_point(|attribute| attribute.index < width)]
+    }
+
+    /// The pgoutput message that describes the first `width` attributes.
+    pub(super) fn relation_message(&self, width: usize) -> Vec<u8> {
+        let mut message = vec![b'R'];
+        message.put_u32(self.oid);
+        message.put_slice(format!("{}\0{}\0", self.schema, self.name).as_bytes());
+        message.put_i8(self.replica_identity);
+        message.put_u16(self.published(width).len() as u16);
+        for Attribute { column, .. } in self.published(width) {
+            message.put_u8(column.in_key.into());
+            message.put_slice(column.name.as_bytes());
+            message.put_u8(0);
+            message.put_u32(column.type_oid);
+            message.put_i32(column.type_modifier);
+        }
+        message
+    }
+}
