@@ -58,6 +58,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} lacks part of an acknowledged transaction: see synapsedb status"
           manual: docs/monitoring.md#nodeincomplete
+      - alert: NodeSuspect
+        expr: "synapsedb_replication_suspect > 0"
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has a table that is corrupt or differs from the majority: see synapsedb status"
+          manual: docs/monitoring.md#nodesuspect
       - alert: ChangesInQuarantine
         expr: "increase(synapsedb_replication_quarantined_rows_total[1h]) > 0"
         for: 0s

@@ -1,6 +1,6 @@
 //! Incomplete nodes. A node has a *gap* in a database if it lacks part of an endpoint or global transaction.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -96,10 +96,6 @@ pub struct TableFacts {
     pub is_stable: bool,
     /// Whether the node has a gap or a quarantined change that may concern the table.
     pub lacks_changes: bool,
-    /// Whether the node's clients have written the table since it was last found equal on all nodes.
-    pub has_writes: bool,
-    /// The same for the clients that bypassed the endpoints.
-    pub has_direct_writes: bool,
     /// Whether an update can preserve a wrong value: the table has TOAST values or a conflict policy.
     pub has_partial_updates: bool,
 }
@@ -108,60 +104,5 @@ impl TableFacts {
     /// Whether another node can be compared with this copy, and repaired from it.
     pub fn is_reference(&self) -> bool {
         self.is_stable && !self.lacks_changes
-    }
-}
-
-/// Who repairs a node whose rows differ from the primary's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Repair {
-    /// The node copies the rows.
-    Automatic,
-    /// The primary's rows may be the wrong ones, so an operator chooses the source.
-    Manual,
-}
-
-/// The nodes that become incomplete because a verification found their rows `differing` from the primary's.
-///
-/// `facts` has the compared nodes, out of `members`. The cause of such a difference is unknown, so rows are overwritten
-/// only if a majority agrees with the primary, and no differing node can hold the only copy of an acknowledged write.
-pub fn judge_difference(
-    facts: &BTreeMap<NodeId, TableFacts>,
-    members: usize,
-    primary: NodeId,
-    differing: &BTreeSet<NodeId>,
-) -> BTreeMap<NodeId, Repair> {
-    let is_conclusive = |table: &TableFacts| table.is_reference() && !table.has_direct_writes;
-    if !facts.contains_key(&primary) || !facts.values().all(is_conclusive) {
-        return BTreeMap::new();
-    }
-    let agreeing = facts.keys().filter(|node| !differing.contains(node)).count();
-    let has_written =
-        differing.iter().any(|node| facts.get(node).is_none_or(|table| table.has_writes));
-    let is_safe = facts.len() == members && 2 * agreeing > members && !has_written;
-    differing
-        .iter()
-        .map(|node| (*node, if is_safe { Repair::Automatic } else { Repair::Manual }))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn rows_are_overwritten_only_on_a_minority_that_did_not_write_them() {
-        let [a, b, c] = [1, 2, 3].map(|number| NodeId::new(number).unwrap());
-        let clean = TableFacts { is_stable: true, ..TableFacts::default() };
-        let writer = TableFacts { has_writes: true, ..clean };
-        let judge = |second, differing: &[NodeId]| {
-            let facts = [(a, writer), (b, second), (c, clean)].into();
-            Vec::from_iter(judge_difference(&facts, 3, a, &differing.iter().copied().collect()))
-        };
-        assert_eq!(judge(clean, &[b]), [(b, Repair::Automatic)]);
-        assert_eq!(judge(writer, &[b]), [(b, Repair::Manual)]);
-        assert_eq!(judge(clean, &[b, c]), [(b, Repair::Manual), (c, Repair::Manual)]);
-        assert_eq!(judge(TableFacts { has_direct_writes: true, ..writer }, &[c]), []);
-        assert_eq!(judge(TableFacts { is_stable: false, ..clean }, &[b]), []);
     }
 }

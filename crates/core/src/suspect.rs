@@ -4,7 +4,7 @@
 //! Replicas apply one stream with the same code, and can agree on wrong rows. A majority therefore decides where clients
 //! are routed, and never which rows are correct.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -105,26 +105,5 @@ impl ClusterState {
     /// The suspicion that keeps a database's reads away from a node. A suspect primary serves.
     pub fn blocking_suspicion(&self, node: NodeId, database: DatabaseId) -> Option<&Suspicion> {
         self.suspects.get(node, database).filter(|_| self.primary != Some(node))
-    }
-}
-
-/// The nodes that become suspect because of one row. `agreeing` and `differing` are the compared nodes whose version of
-/// the row is and is not the primary's, out of the `members` that store the row.
-pub fn outvoted(agreeing: usize, differing: BTreeSet<NodeId>, members: usize) -> BTreeSet<NodeId> {
-    if 2 * agreeing > members { differing } else { BTreeSet::new() }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn only_a_majority_with_the_primary_outvotes_a_node() {
-        let [b, c] = [2, 3].map(|number| NodeId::new(number).unwrap());
-        assert_eq!(outvoted(2, [b].into(), 3), BTreeSet::from([b]));
-        assert!(outvoted(1, [b, c].into(), 3).is_empty());
-        assert!(outvoted(1, [b].into(), 2).is_empty());
-        assert!(outvoted(2, [b].into(), 4).is_empty());
     }
 }

@@ -4,10 +4,11 @@
 //! therefore checked again after every node has applied what the others had committed at the previous check, and it
 //! differs only if nothing has changed in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::database::DatabaseId;
 use crate::ids::NodeId;
 
 /// How many rows a range has, and the sum of their hashes.
@@ -140,11 +141,55 @@ pub fn faults(look: &RowSample) -> BTreeMap<NodeId, Fault> {
     look.keys().filter_map(|node| Some((*node, fault(content(look, *node))?))).collect()
 }
 
-/// The nodes whose row is not that of `reference`.
-pub fn differing_from(look: &RowSample, reference: NodeId) -> impl Iterator<Item = NodeId> {
-    look.keys().copied().filter(move |node| {
-        look.contains_key(&reference) && content(look, *node) != content(look, reference)
-    })
+/// How a differing row divides the nodes: the nodes of each group have the same values, or all lack the row.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Disagreement(BTreeSet<BTreeSet<NodeId>>);
+
+impl Disagreement {
+    /// Groups the nodes by their version of a row.
+    pub fn of(sample: &RowSample) -> Self {
+        let mut groups: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+        for node in sample.keys() {
+            groups.entry(content(sample, *node)).or_default().insert(*node);
+        }
+        Self(groups.into_values().collect())
+    }
+
+    /// The disagreement among some of the nodes, or `None` if those nodes agree.
+    pub fn among(&self, is_included: impl Fn(NodeId) -> bool) -> Option<Self> {
+        let included = |group: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {
+            group.iter().copied().filter(|node| is_included(*node)).collect()
+        };
+        let groups: BTreeSet<_> =
+            self.0.iter().map(included).filter(|group| !group.is_empty()).collect();
+        (groups.len() > 1).then_some(Self(groups))
+    }
+
+    /// The nodes whose version is not that of a majority of the `members` that store the row.
+    pub fn minority(&self, members: usize) -> BTreeSet<NodeId> {
+        self.0.iter().filter(|group| 2 * group.len() <= members).flatten().copied().collect()
+    }
+
+    /// The nodes that become [suspect](crate::suspect): those that differ from a majority that includes the primary.
+    pub fn outvoted(&self, primary: NodeId, members: usize) -> BTreeSet<NodeId> {
+        let is_decisive =
+            |group: &BTreeSet<NodeId>| group.contains(&primary) && 2 * group.len() > members;
+        if self.0.iter().any(is_decisive) { self.minority(members) } else { BTreeSet::new() }
+    }
+}
+
+/// The suspended database to verify next: the one that is the most overdue in proportion to its interval. Each candidate
+/// has the milliseconds since its last pass, and whether it is urgent because clients read it or a node is suspect in it.
+pub fn next_suspended(
+    candidates: &[(DatabaseId, u64, bool)],
+    interval_ms: u64,
+) -> Option<DatabaseId> {
+    /// How much longer the interval of the other databases is.
+    const UNUSED_FACTOR: u64 = 120;
+    let weighted = candidates.iter().map(|&(id, age_ms, is_urgent)| {
+        (if is_urgent { age_ms } else { age_ms / UNUSED_FACTOR }, id)
+    });
+    weighted.filter(|(age_ms, _)| *age_ms >= interval_ms).max().map(|(_, id)| id)
 }
 
 /// Limits background verification to a share of the time. All times are in milliseconds.
@@ -304,5 +349,31 @@ mod tests {
             proptest::prop_assert_eq!(verdict == RowVerdict::Equal, equal);
             proptest::prop_assert!(looks.len() < LIMITS.looks_max || verdict != RowVerdict::Again);
         }
+    }
+
+    #[test]
+    fn only_a_majority_with_the_primary_outvotes_a_node() {
+        let outvoted = |values: &str, members| -> Vec<u16> {
+            let state =
+                |value: char| Some(RowState { content: value.into(), version: String::new() });
+            let sample = (1..).map_while(NodeId::new).zip(values.chars().map(state)).collect();
+            let nodes = Disagreement::of(&sample).outvoted(NodeId::new(1).unwrap(), members);
+            nodes.into_iter().map(NodeId::get).collect()
+        };
+        assert_eq!(outvoted("aba", 3), [2]);
+        assert_eq!(outvoted("abaca", 5), [2, 4]);
+        for (values, members) in [("abb", 3), ("abc", 3), ("ab", 2), ("ab", 3), ("aab", 4)] {
+            assert!(outvoted(values, members).is_empty(), "{values} of {members}");
+        }
+    }
+
+    #[test]
+    fn databases_in_use_are_verified_first_without_starving_the_others() {
+        let [read, unused] = [1, 2].map(DatabaseId);
+        let next =
+            |first, second| next_suspended(&[(read, first, true), (unused, second, false)], 10);
+        assert_eq!(next(9, 1_000), None);
+        assert_eq!(next(20, 2_000), Some(read));
+        assert_eq!(next(20, 3_000), Some(unused));
     }
 }

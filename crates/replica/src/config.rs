@@ -250,7 +250,7 @@ pub struct VerifyConfig {
     pub looks_max: usize,
     /// How many results of comparisons are retained.
     pub jobs_max: usize,
-    /// The share of the time that background verification may use, in percent. With 0, only suspect tables are read.
+    /// The share of the time that background verification may use, in percent. 0 disables the passes.
     pub background_percent: u64,
     /// The minimum time between two passes.
     pub background_interval_ms: u64,

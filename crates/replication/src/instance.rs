@@ -100,7 +100,6 @@ pub(crate) fn open(
         applied: AppliedPositions::default(),
         gaps: Default::default(),
         taken_over: Default::default(),
-        table_writes: Default::default(),
         writes,
         clock: OwnClock::new(registry),
         space: DiskSpace::new(spools.folder()),

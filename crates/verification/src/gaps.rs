@@ -1,4 +1,5 @@
-//! Closes this node's gaps: compares each affected table with a node that has all its changes, and repairs it.
+//! Closes this node's gaps: compares each affected table with the nodes that have all its changes, and copies
+//! the rows whose changes were quarantined.
 //!
 //! A successful retry does not close a gap, because later changes have overtaken the retried one. Only equality does,
 //! or an operator's command.
@@ -13,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::obsolete::move_to_conflict_log;
 use super::quarantine::{self, RetryOutcome};
-use super::verify::Comparisons;
 use super::verify::reconcile::{self, Reconciled};
+use super::verify::{Comparisons, differences};
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
@@ -35,13 +36,7 @@ pub fn warning(node: &ThisNode) -> Option<String> {
         (false, true) => "It serves no reads, and takes over only if no complete node can",
         (_, false) => "It still serves clients",
     };
-    let remedy = match node.gaps.stored().first() {
-        Some(gap) if gap.is_difference && gap.may_repair => "It is repairing itself",
-        Some(gap) if gap.is_difference => {
-            "Choose the correct node with `synapsedb verify --repair --from NODE`"
-        }
-        Some(_) | None => "Fix the cause that `synapsedb repl quarantine` shows",
-    };
+    let remedy = "Fix the cause that `synapsedb repl quarantine` shows, and check other rows with `synapsedb verify`";
     Some(format!(
         "incomplete: {cause}. {effect}. {remedy}; `synapsedb repl skip --all --node {here}` accepts the loss"
     ))
@@ -61,8 +56,6 @@ pub(super) async fn skip_all(node: &ThisNode) -> Result<usize> {
     }
     let row = node.shared_sql().await?.query_one(include_str!("sql/all_gap_ids.sql"), &[]).await?;
     let ids: Vec<i64> = row.get(0);
-    // An accepted difference only causes a warning, like one from a direct write.
-    node.table_writes.record(row.get::<_, Vec<u32>>(1), true);
     close(node, &ids, "An operator has accepted the loss").await?;
     // The routers follow the cluster state. Without a majority, the report follows later.
     let _ = timeout(REPORT_TIMEOUT, gaps::report(node)).await;
@@ -122,6 +115,10 @@ async fn keep_repairing(comparisons: &Comparisons) -> Result<()> {
     let mut ddl = node.applied.last_ddl.watch();
     loop {
         await_gap(node).await?;
+        let convert = include_str!("sql/convert_difference_gaps.sql");
+        if node.shared_sql().await?.execute(convert, &[]).await? > 0 {
+            differences::load(comparisons).await?;
+        }
         sleep(PAUSE_MIN).await;
         ddl.mark_unchanged();
         let (started, gaps) = (Instant::now(), node.gaps.stored());
@@ -169,6 +166,10 @@ async fn repair(comparisons: &Comparisons, gap: &TableGap) -> Result<()> {
         Reconciled::Incomparable => ensure!(
             quarantined.is_empty(),
             "the table cannot be verified; see `synapsedb repl retry`"
+        ),
+        Reconciled::Unexplained => bail!(
+            "rows differ that no quarantined change explains, and were left unchanged; choose the correct node with \
+             `synapsedb verify --repair --from NODE`"
         ),
         Reconciled::Different => {
             // Unlike a copied row, a retried change is written with the settings of its transaction.

@@ -104,7 +104,7 @@ pub(super) async fn move_to_conflict_log(node: &ThisNode, ids: &[i64], reason: &
 }
 
 /// Those of the OIDs that are not in `pg_class`.
-pub(super) async fn dropped_relations(node: &ThisNode, relations: &[u32]) -> Result<Vec<u32>> {
+async fn dropped_relations(node: &ThisNode, relations: &[u32]) -> Result<Vec<u32>> {
     let client = node.shared_sql().await?;
     let rows = client.query(include_str!("sql/dropped_relations.sql"), &[&relations]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())

@@ -88,7 +88,7 @@ impl FastPath {
             });
         };
         drop(messages);
-        let sql = sql::apply_set(described, &set);
+        let sql = sql::apply_set(described, &set, false);
         let parameters = set.parameters();
         if described.has_user_code() {
             return execute_as_owner(pipeline, plan, &sql, &parameters, Purpose::Other);

@@ -16,7 +16,7 @@ use synapsedb_replica::recent::{self, relation_id};
 use synapsedb_spool::{Frame, Header, LARGE_BYTES};
 
 use crate::catalog::Catalog;
-use crate::failure::ApplyResult;
+use crate::failure::{ApplyError, ApplyResult, Cause};
 use crate::input::delivery::sql_bound;
 use crate::other_shards::{OtherShards, disposition};
 use crate::pipeline::Pipeline;
@@ -179,6 +179,10 @@ impl FastPath {
                 let plan = self.plan_in_order(pipeline, catalog, relation_id(&raw)).await?;
                 if self.other_shards.take(pipeline, plan, &raw)? {
                     return Ok(());
+                }
+                if pipeline.plans[plan].has_keyless_gap(&pipeline.recent.node) {
+                    let cause = Cause::Refused("the table has a gap".to_owned());
+                    return Err(ApplyError::failed(pipeline.input.current(), cause));
                 }
                 let (change, is_small) =
                     (pipeline.input.decode_change(&raw)?, raw.len() < LARGE_BYTES);

@@ -159,7 +159,8 @@ impl Resolver {
         plan: usize,
         set: &ChangeSet,
     ) -> ChangeResult<()> {
-        let sql = sql::apply_set(&pipeline.plans[plan], set);
+        let has_gap = pipeline.plans[plan].has_keyless_gap(&pipeline.recent.node);
+        let sql = sql::apply_set(&pipeline.plans[plan], set, has_gap);
         if pipeline.plans[plan].has_user_code() {
             let target = &mut Target::new(pipeline, plan, self.replay, &mut self.streak)?;
             return target.query_table(&sql, &set.parameters(), 0).await.map(drop);

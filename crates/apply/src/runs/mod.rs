@@ -34,7 +34,6 @@ use crate::failure::{ApplyError, ApplyResult};
 use crate::input::history_writer;
 use crate::pipeline::Pipeline;
 use crate::plan::Plan;
-use crate::plan::cache::PlanCache;
 use crate::session::{Parameter, Purpose, SqlFailure};
 use mode::RunMode;
 use procedure::{Procedure, ProcedureForm, STATEMENTS_MAX, TransactionShape};
@@ -113,7 +112,7 @@ impl RunWriter {
             return Ok(Offer::Declined);
         }
         pipeline.recent.duplicates.complete(pipeline.source.origin, &mut header);
-        let Some((statements, settings)) = statements(&pipeline.plans, frame) else {
+        let Some((statements, settings)) = statements(pipeline, frame) else {
             return Ok(Offer::Declined);
         };
         if statements.is_empty() {
@@ -314,9 +313,10 @@ async fn create_procedure(pipeline: &mut Pipeline<'_>, procedure: &Procedure) ->
 /// The statements of a transaction and the settings that they need, if all its tables have plans and it does nothing
 /// unusual. There are none if all its rows are skipped.
 fn statements<'f>(
-    cache: &PlanCache,
+    pipeline: &Pipeline<'_>,
     frame: &'f Frame,
 ) -> Option<(Vec<Statement<'f>>, Option<WriterSettings>)> {
+    let cache = &pipeline.plans;
     let (mut last_settings, mut used_settings) = (None, None);
     let mut statements = Vec::with_capacity(TABLES_MAX);
     let mut plans: [(u32, usize); TABLES_MAX] = [(0, 0); TABLES_MAX];
@@ -359,7 +359,9 @@ fn statements<'f>(
         let fits = width.is_none_or(|width| width == cache[plan].width());
         let is_other = cache[plan].uses_settings()
             && *used_settings.get_or_insert(last_settings) != last_settings;
-        if !fits || is_other || statements.len() == STATEMENTS_MAX {
+        let may_lack_row =
+            raw.first() != Some(&b'I') && cache[plan].has_keyless_gap(&pipeline.recent.node);
+        if !fits || is_other || may_lack_row || statements.len() == STATEMENTS_MAX {
             return None;
         }
         statements.push(Statement { plan, change });

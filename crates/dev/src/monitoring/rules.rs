@@ -78,6 +78,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "NodeSuspect",
+        watched: "synapsedb_replication_suspect",
+        condition: "> 0",
+        lasting: "0s",
+        severity: "critical",
+        summary: "{{ $labels.node }} has a table that is corrupt or differs from the majority: see synapsedb status",
+        quiet: "",
+    },
+    Alert {
         name: "ChangesInQuarantine",
         watched: "increase(synapsedb_replication_quarantined_rows_total[1h])",
         condition: "> 0",

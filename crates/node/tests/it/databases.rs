@@ -21,6 +21,8 @@ const NAMES: &str =
 async fn cluster() -> Cluster {
     failover::cluster(|node| {
         node.configure("replication.database_idle_ms", 2_000);
+        // Verification would resume the databases that a test expects to stay suspended.
+        node.configure("replication.verify.background_interval_ms", 3_600_000);
         failover::tolerate_silence(node);
     })
     .await
@@ -285,7 +287,6 @@ async fn nodes_clone_only_an_identical_template(cluster: &Cluster) {
     psql(&write.in_database("store"), "drop materialized view stale");
     all_show(cluster, "store", "select to_regclass('stale') is null", &["t"]).await;
     only_on_third("alter table t alter n type int using 7").await;
-    // Background verification may have repaired the third node.
     clone("other_rows", &["t"]).await;
     all_show(cluster, "other_rows", "table t", &["2"]).await;
 

@@ -12,15 +12,25 @@ use crate::repl::run;
 use crate::{NOTICED, cluster, failure};
 
 mod background;
+mod repair;
 
 const REJECT: &str = "alter table ledger add constraint small check (amount < 50) not valid";
 const ACCEPT: &str = "alter table ledger drop constraint small";
 
 /// Waits until the cluster state on `witness` lists exactly these nodes as incomplete.
 async fn await_incomplete(witness: &Node, nodes: &[&Node]) {
+    await_listed(witness, "gaps", nodes).await;
+}
+
+/// The same for suspect nodes.
+async fn await_suspect(witness: &Node, nodes: &[&Node]) {
+    await_listed(witness, "suspects", nodes).await;
+}
+
+async fn await_listed(witness: &Node, list: &str, nodes: &[&Node]) {
     let expected: Vec<_> = nodes.iter().map(|node| node.number().to_string()).collect();
-    eventually(&format!("the incomplete nodes are {expected:?}"), NOTICED, async || {
-        let gaps = witness.http(HttpPort::Raft, "/raft/status").await["state"]["gaps"].take();
+    eventually(&format!("the nodes in {list} are {expected:?}"), NOTICED, async || {
+        let gaps = witness.http(HttpPort::Raft, "/raft/status").await["state"][list].take();
         let listed = gaps.as_object().into_iter().flat_map(|gaps| gaps.keys());
         if listed.eq(&expected) { Ok(()) } else { Err(gaps.to_string()) }
     })
@@ -45,6 +55,15 @@ async fn await_rejection(endpoint: &Server) {
         if names_cause && error.contains("synapsedb repl skip --all") { Ok(()) } else { Err(error) }
     })
     .await;
+}
+
+async fn await_rows(node: &Node, sql: &str, expected: &[&str]) {
+    eventually(sql, NOTICED, async || node.shows(sql, expected).await).await;
+}
+
+/// Overwrites the differing rows of all tables, as an operator would.
+fn repair_from(cluster: &Cluster, source: &Node) {
+    cluster.command(&["verify", "--repair", "--from", &source.number().to_string(), "--yes"]);
 }
 
 /// The primary and the two other nodes.

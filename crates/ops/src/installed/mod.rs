@@ -27,6 +27,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         replica::OPERATORS,
         replica::CALLER,
         replica::GAPS,
+        replica::DIFFERENCES,
         ddl::REPLICA_ROLE,
         replication::DATABASES,
         replica::USER_CODE,

@@ -261,8 +261,6 @@ struct Publisher<'a> {
     is_paused: bool,
     /// The markers of the open transaction.
     marks: Vec<(Id, CommitDurability)>,
-    /// The tables that the open transaction has written.
-    written: Vec<u32>,
     endpoint: EndpointMarks,
     settings: SettingsMessages,
     /// The rechecks for local writes that a concurrent remote transaction may have missed.
@@ -308,7 +306,6 @@ impl<'a> Publisher<'a> {
             is_paused: false,
             marks: Vec::new(),
             endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
-            written: Vec::new(),
             settings: SettingsMessages::default(),
             rechecks: Vec::new(),
             ddl_texts: SentTexts::default(),
@@ -697,8 +694,6 @@ impl<'a> Publisher<'a> {
         match std::mem::replace(&mut self.open, OpenTransaction::Idle) {
             OpenTransaction::Local { header, spooled: true } => {
                 self.recent.own_commits.committed(header.commit_lsn, header.xid);
-                let is_direct = !self.is_copy && self.endpoint.promise().is_none();
-                self.recent.node.table_writes.record(self.written.drain(..), is_direct);
                 if !self.origin.is_external() {
                     self.recent.node.clock.committed(header.commit_time);
                 }

@@ -35,6 +35,7 @@ impl RelationKind {
             ("synapsedb", "ddl") => Self::Ddl,
             ("synapsedb", "stream_control") => Self::Control,
             ("synapsedb", "probe" | "policy" | "global_object" | "sequence_taken")
+            | ("synapsedb", "verify_exclusion")
             | ("synapsedb", "large_object" | "large_object_attributes" | "large_object_page")
             | ("synapsedb", "orphan" | "orphan_statement" | "migration" | "copy_progress") => {
                 Self::Replicated

@@ -153,7 +153,6 @@ impl Publisher<'_> {
         }
         if kind == RelationKind::Replicated && relation.spooled_in != self.transactions {
             relation.spooled_in = self.transactions;
-            self.written.push(id);
             let raw = relation.raw.clone();
             self.spool(&raw)?;
         }

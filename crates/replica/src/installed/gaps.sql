@@ -4,8 +4,8 @@
 call synapsedb.ensure_column('synapsedb.quarantine', 'is_gap', 'boolean');
 call synapsedb.ensure_column('synapsedb.quarantine', 'local_relation', 'oid');
 
--- The gaps that have no quarantined change: a verification found a difference, or a change was applied out of order. The IDs
--- come from the quarantine's sequence. Without a name, any table can be affected.
+-- The gaps that have no quarantined change: a change was applied out of order. The IDs come from the quarantine's sequence.
+-- Without a name, any table can be affected. Only earlier releases record the kind 'different'.
 create table if not exists synapsedb.table_gap (
     id bigint primary key,
     local_relation oid,
@@ -14,6 +14,9 @@ create table if not exists synapsedb.table_gap (
     kind text not null check (kind in ('retried', 'different')),
     may_repair boolean not null
 );
+-- The messages of the retried change, which identify the rows that may be repaired automatically.
+call synapsedb.ensure_column('synapsedb.table_gap', 'relation', 'bytea');
+call synapsedb.ensure_column('synapsedb.table_gap', 'message', 'bytea');
 
 -- The TRUNCATE message for a single table has 10 bytes.
 call synapsedb.ensure_view('synapsedb.gap', $gap$

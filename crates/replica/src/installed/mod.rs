@@ -8,6 +8,7 @@ pub const SCHEMA: Script = ("schema synapsedb", include_str!("schema.sql"));
 pub const OPERATORS: Script = ("the operators of keys", include_str!("operators.sql"));
 pub const CALLER: Script = ("the identification of callers", include_str!("caller.sql"));
 pub const GAPS: Script = ("the gaps", include_str!("gaps.sql"));
+pub const DIFFERENCES: Script = ("the results of verification", include_str!("differences.sql"));
 pub const USER_CODE: Script = ("the detection of user code", include_str!("user_code.sql"));
 pub const DEFINITION_LOCK: Script =
     ("the lock on definitions", include_str!("definition_lock.sql"));

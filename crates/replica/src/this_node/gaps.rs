@@ -33,8 +33,6 @@ pub struct TableGap {
     pub table: Option<Table>,
     /// A description of the first gap.
     pub cause: String,
-    /// Whether verification found the first gap.
-    pub is_difference: bool,
     /// The ID of the last gap.
     pub last_id: i64,
     /// Whether the table may be repaired automatically.
@@ -71,6 +69,12 @@ impl GapTracker {
     /// The committed gaps by table; empty until the server has been queried.
     pub fn stored(&self) -> Vec<TableGap> {
         self.known.borrow().stored.clone().unwrap_or_default()
+    }
+
+    /// Whether no gap is known.
+    pub fn is_empty(&self) -> bool {
+        let known = self.known.borrow();
+        known.pending.is_empty() && known.stored.as_ref().is_none_or(Vec::is_empty)
     }
 
     /// The cause of the oldest gap, or `None` if the node is complete.
@@ -127,7 +131,6 @@ pub async fn load(node: &ThisNode) -> Result<()> {
         TableGap {
             cause: cause(kind, table.as_ref(), row.get(3)),
             table,
-            is_difference: kind == "different",
             last_id: row.get(4),
             may_repair: row.get(5),
             existed: row.get(6),

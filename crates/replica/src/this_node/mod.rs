@@ -10,7 +10,6 @@ pub mod metrics;
 pub mod origin;
 pub mod progress;
 pub mod scope;
-pub(crate) mod table_writes;
 pub mod tablespace;
 pub mod temporary_files;
 pub mod timing;
@@ -64,8 +63,6 @@ pub struct ThisNode {
     pub applied: AppliedPositions,
     /// The parts of endpoint and global transactions that this node lacks.
     pub gaps: gaps::GapTracker,
-    /// The tables that local clients have written since their last verification.
-    pub table_writes: table_writes::TableWrites,
     /// Wakes the polling loops after users have written.
     pub writes: user_writes::UserWrites,
     /// Detects that the clock was set back.

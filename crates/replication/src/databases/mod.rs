@@ -6,7 +6,7 @@
 //! **Layers:** `entry` · `lag` · `survey` ←
 //! `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
 //! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
-//! `handle` · `suspension` ← `api` · `reseed` · `task`
+//! `handle` · `suspension` ← `api` · `reseed` · `task` · `verification`
 
 mod admission;
 mod api;
@@ -29,6 +29,7 @@ mod steps;
 mod survey;
 mod suspension;
 mod task;
+mod verification;
 mod wal_watch;
 
 use std::sync::Arc;
@@ -74,6 +75,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
     reports::serve(&manager);
     reseed::serve(&manager);
     roles::serve(&manager);
+    verification::serve(&manager);
     let (handle, checked, warning, lagging) =
         (Handle(manager.clone()), manager.clone(), manager.clone(), manager.clone());
     Component::new(handle.clone())
@@ -92,6 +94,7 @@ async fn run(manager: Arc<Manager>, stop: Shutdown) -> Result<()> {
         result = task::run(&manager) => result?,
         () = reopening::run(&manager) => {}
         () = reports::run(&manager) => {}
+        () = verification::run(&manager) => {}
         () = wal_watch::run(&manager) => {}
     }
     manager.factory.lock().take();

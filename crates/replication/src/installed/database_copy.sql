@@ -5,7 +5,7 @@ create or replace function synapsedb.copied_relations(kind "char") returns setof
 set search_path = pg_catalog, pg_temp as $copied$
     select oid from pg_class
     where oid >= 16384 and relkind = kind and relpersistence = 'p'
-        and (relnamespace <> 'synapsedb'::regnamespace or relname in ('policy', 'migration'))
+        and (relnamespace <> 'synapsedb'::regnamespace or relname in ('policy', 'migration', 'verify_exclusion'))
     order by oid
 $copied$;
 

@@ -112,6 +112,7 @@ fn describe(state: &LaneState) -> (&'static str, Option<String>) {
 /// The warnings that do not affect readiness.
 pub(crate) fn warnings(parts: &Subsystems) -> Vec<String> {
     let mut warnings = Vec::from_iter(synapsedb_verification::gaps::warning(&parts.recent.node));
+    warnings.extend(synapsedb_verification::verify::differences::warnings(&parts.recent.node));
     let (quarantined, unsettled) = {
         let noted = parts.recent.node.activity.lock();
         (noted.quarantined, noted.unsettled.clone())

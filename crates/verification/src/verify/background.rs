@@ -4,7 +4,7 @@
 //! extended, and those that have received rows written for an earlier definition. They have a budget of their own.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use synapsedb_cluster::runtime::tick;
@@ -17,8 +17,7 @@ use synapsedb_replica::this_node::gaps::Table;
 
 use super::protocol::Participants;
 use super::round::Round;
-use super::{Comparisons, Job, findings};
-use crate::obsolete::dropped_relations;
+use super::{Comparisons, Job, differences, findings};
 
 /// The minimum pause between two rounds. Further DDL and rows usually follow within it.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -31,13 +30,9 @@ type TableVersions = BTreeMap<Table, (u32, i64)>;
 pub async fn run(comparisons: &Comparisons) -> Result<()> {
     let (node, journal) = (&comparisons.node, &comparisons.journal);
     let versions = table_versions(node).await?;
-    if journal.lock().writes.is_none() {
-        // An earlier release, or the source of this copy, may have accepted direct writes.
-        node.table_writes.record(versions.values().map(|(relation, _)| *relation), true);
-    }
     let save = async {
         loop {
-            if let Err(error) = journal.save(node).await {
+            if let Err(error) = journal.save().await {
                 tracing::debug!("could not save the progress of verification: {error:#}");
             }
             tick::rest(SAVE_INTERVAL).await;
@@ -45,6 +40,7 @@ pub async fn run(comparisons: &Comparisons) -> Result<()> {
     };
     tokio::select! {
         result = schedule(comparisons, versions) => result,
+        result = differences::keep_reported(comparisons) => result,
         never = save => never,
     }
 }
@@ -140,17 +136,11 @@ fn is_pass_due(comparisons: &Comparisons, available: usize) -> bool {
 
 async fn queue_changed_tables(comparisons: &Comparisons, known: &mut TableVersions) -> Result<()> {
     let node = &comparisons.node;
-    for relation in
-        dropped_relations(node, &Vec::from_iter(node.table_writes.all().into_keys())).await?
-    {
-        node.table_writes.prune(relation, SystemTime::now());
-    }
     let before = std::mem::replace(known, table_versions(node).await?);
     let mut contents = comparisons.journal.lock();
     let exists = |table: &Table| {
         known.contains_key(table) || matches!(table.0.as_str(), "pg_catalog" | "synapsedb")
     };
-    contents.different.retain(exists);
     contents.urgent.retain(exists);
     if node.config.verify.background_percent > 0
         && node.raft.state().primary == Some(node.identity.node)

@@ -1,18 +1,19 @@
 //! Exchanges what verification has found, and the facts from which its consequences are decided.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use synapsedb_core::gap::{Repair, TableFacts};
+use synapsedb_core::gap::TableFacts;
 use synapsedb_core::ids::NodeId;
-use synapsedb_replica::this_node::gaps::{self, Table};
+use synapsedb_replica::this_node::gaps::Table;
 
 use super::Comparisons;
 use super::api::{JobBody, JobState};
+use super::differences::{self, DifferenceKind};
 use super::journal::{Passes, display};
 use crate::api::sql_words;
 
@@ -25,15 +26,32 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Findings {
     /// The tables that are equal on all members, and when the comparison of each began.
     pub(super) equal: Vec<(Table, SystemTime)>,
-    /// The members that are incomplete in a table.
-    pub(super) incomplete: Vec<(NodeId, Table, Repair)>,
+    /// The other completed tables, with the members that were not found to agree with a majority.
+    #[serde(default)]
+    pub(super) completed: Vec<(Table, SystemTime, BTreeSet<NodeId>)>,
+    /// The tables that differ, with the members that are therefore suspect.
+    #[serde(default)]
+    pub(super) different: Vec<(Table, BTreeSet<NodeId>)>,
+    /// Agents of protocol level 4 require this list of gaps to record. It is always empty.
+    #[serde(skip_deserializing)]
+    incomplete: Vec<()>,
     pub(super) passes: Option<Passes>,
+}
+
+/// Agents of protocol level 4 require the flags. If they are set, such a coordinator only warns of a difference.
+#[derive(Serialize)]
+struct FactsResponse {
+    #[serde(flatten)]
+    facts: TableFacts,
+    has_writes: bool,
+    has_direct_writes: bool,
 }
 
 pub(super) fn serve(comparisons: &Arc<Comparisons>) {
     let peers = &comparisons.node.peers;
     peers.serve_json(FACTS, comparisons, async |comparisons, _, table: Table| {
-        own_facts(&comparisons, &table).await.map_err(|error| sql_words(&error))
+        let facts = own_facts(&comparisons, &table).await.map_err(|error| sql_words(&error));
+        facts.map(|facts| FactsResponse { facts, has_writes: true, has_direct_writes: true })
     });
     peers.serve_json(FINDINGS, comparisons, async |comparisons, _, findings: Findings| {
         receive(&comparisons, &findings).await.map_err(|error| sql_words(&error))
@@ -70,7 +88,7 @@ pub(super) async fn share_job(comparisons: &Comparisons, job: &JobBody, started:
     let mut tables = BTreeMap::new();
     for part in &job.tables {
         let table = (part.schema.clone(), part.name.clone());
-        if part.left > 0 && comparisons.node.config.verify.background_percent > 0 {
+        if part.different > 0 && comparisons.node.config.verify.background_percent > 0 {
             comparisons.journal.lock().urgent.insert(table.clone());
         }
         *tables.entry(table).or_insert(true) &= part.is_equal();
@@ -89,27 +107,22 @@ async fn receive(comparisons: &Comparisons, findings: &Findings) -> Result<()> {
     if let Some(passes) = &findings.passes {
         comparisons.journal.lock().passes = passes.clone();
     }
-    let mut equal = BTreeMap::new();
     for (table, started) in &findings.equal {
-        comparisons.journal.lock().different.remove(table);
         comparisons.resolve_equal(&display(table));
-        equal.insert(display(table), *started);
+        differences::clear(comparisons, table, *started, true).await?;
         if node.gaps.concerns(table) {
             comparisons.repair_due.notify_one();
         }
     }
-    let (client, names) = (node.shared_sql().await?, Vec::from_iter(equal.keys()));
-    for row in client.query(include_str!("sql/table_oids.sql"), &[&names]).await? {
-        node.table_writes.prune(row.get(1), equal[row.get::<_, &str>(0)]);
-    }
-    for (member, (schema, name), repair) in &findings.incomplete {
-        if *member == node.identity.node {
-            let may_repair = *repair == Repair::Automatic;
-            client
-                .execute(include_str!("sql/record_difference.sql"), &[schema, name, &may_repair])
-                .await?;
-            gaps::load(node).await?;
+    for (table, started, unconfirmed) in &findings.completed {
+        if !unconfirmed.contains(&node.identity.node) {
+            differences::clear(comparisons, table, *started, false).await?;
         }
+    }
+    for (table, suspects) in &findings.different {
+        let is_suspect = suspects.contains(&node.identity.node);
+        let kind = if is_suspect { DifferenceKind::Suspect } else { DifferenceKind::Different };
+        differences::record(comparisons, table, kind).await?;
     }
     Ok(())
 }
@@ -124,19 +137,9 @@ async fn own_facts(comparisons: &Comparisons, table: &Table) -> Result<TableFact
         .await?;
     let has_orphans =
         terms.has_unreverted_orphans(here, comparisons.recent.spools.tails().get(here)).await?;
-    let is_known = comparisons.journal.lock().writes.is_some();
-    // The publisher does not see the catalog rows of large objects.
-    let writes = match table.0.as_str() {
-        "pg_catalog" | "synapsedb" => Some(true),
-        _ => row
-            .get::<_, Option<u32>>(0)
-            .and_then(|relation| node.table_writes.all().remove(&relation)),
-    };
     Ok(TableFacts {
-        is_stable: is_known && terms.is_checked() && !has_orphans && node.activity.is_publishing(),
-        lacks_changes: row.get(1) || node.gaps.concerns(table),
-        has_writes: writes.is_some(),
-        has_direct_writes: writes == Some(true),
-        has_partial_updates: row.get(2),
+        is_stable: terms.is_checked() && !has_orphans && node.activity.is_publishing(),
+        lacks_changes: row.get(0) || node.gaps.concerns(table),
+        has_partial_updates: row.get(1),
     })
 }

@@ -98,22 +98,26 @@ async fn compare_table(
             return Ok(Some(table::body(name, Some(difference), None)));
         }
         let Some(here) = described.get(&participants.here()) else { return Ok(None) };
-        let error = match table::verify(participants, here, from, table::Slice::default()).await {
+        let source = from.map(|node| table::RepairSource { node, only: None });
+        let wanted = here.is_excluded.then(|| name.quoted());
+        let error = match table::verify(participants, here, source, table::Slice::default()).await {
             Ok(outcome) => return Ok(Some(outcome.body)),
-            Err(RequestError::Failed(reason)) => match describe_all(participants, None).await {
-                // It was altered or dropped while it was compared.
-                Ok(mut tables) => match tables.remove(name) {
-                    None => return Ok(None),
-                    Some(same) if same == described => {
-                        return Ok(Some(table::body(name, None, Some(reason))));
-                    }
-                    Some(other) => {
-                        described = other;
-                        continue;
-                    }
-                },
-                Err(error) => error,
-            },
+            Err(RequestError::Failed(reason)) => {
+                match describe_all(participants, wanted.as_ref()).await {
+                    // It was altered or dropped while it was compared.
+                    Ok(mut tables) => match tables.remove(name) {
+                        None => return Ok(None),
+                        Some(same) if same == described => {
+                            return Ok(Some(table::body(name, None, Some(reason))));
+                        }
+                        Some(other) => {
+                            described = other;
+                            continue;
+                        }
+                    },
+                    Err(error) => error,
+                }
+            }
             Err(error) => error,
         };
         without(participants, job, from, error)?;
@@ -166,6 +170,7 @@ pub(super) async fn describe_all(
                 definitions.insert(node, table);
             }
         }
+        tables.retain(|_, of| wanted.is_some() || of.values().all(|table| !table.is_excluded));
         let differ = |of: &BTreeMap<NodeId, TableDefinition>| {
             schema_difference(&participants.nodes, of).is_some()
         };
@@ -219,7 +224,11 @@ fn schema_difference(
         let only: Vec<_> = some.difference(others).cloned().collect();
         if only.is_empty() { "nothing".to_owned() } else { only.join(", ") }
     };
-    Some(if expected_columns == found_columns {
+    Some(if (expected.kind, expected.is_excluded) != (found.kind, found.is_excluded) {
+        format!(
+            "the kind of relation or its exclusion differs between node {first} and node {other}"
+        )
+    } else if expected_columns == found_columns {
         format!("the primary key differs between node {first} and node {other}")
     } else {
         format!(
@@ -233,7 +242,7 @@ fn schema_difference(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::protocol::TypedColumn;
+    use super::super::protocol::{TableKind, TypedColumn};
     use super::*;
 
     fn described(columns: &[(&str, &str)], key: &[(&str, &str)]) -> TableDefinition {
@@ -245,7 +254,14 @@ mod tests {
             all.iter().map(column).collect()
         };
         let table = TableName { schema: "public".to_owned(), name: "t".to_owned(), part: None };
-        TableDefinition { table, columns: all(columns), generated: Vec::new(), key: all(key) }
+        TableDefinition {
+            table,
+            columns: all(columns),
+            generated: Vec::new(),
+            key: all(key),
+            kind: TableKind::Ordinary,
+            is_excluded: false,
+        }
     }
 
     #[test]

@@ -2,16 +2,16 @@
 //!
 //! It is a file beside the spools, because a write to the server would wake every polling loop of an idle cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::Result;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files;
+use synapsedb_core::ids::NodeId;
 use synapsedb_replica::recent::RecentWrites;
-use synapsedb_replica::this_node::ThisNode;
 use synapsedb_replica::this_node::gaps::Table;
 
 use super::api::BackgroundBody;
@@ -29,6 +29,9 @@ pub(super) struct Scan {
     pub(super) started: SystemTime,
     /// Whether the rows so far were equal on all members.
     pub(super) is_equal: bool,
+    /// The members that were not found to agree with a majority on all rows so far.
+    #[serde(default)]
+    pub(super) unconfirmed: BTreeSet<NodeId>,
     /// How often the table could not be compared.
     pub(super) failures: u32,
 }
@@ -41,6 +44,7 @@ impl Scan {
             after: None,
             started: SystemTime::now(),
             is_equal: true,
+            unconfirmed: BTreeSet::new(),
             failures: 0,
         }
     }
@@ -67,10 +71,6 @@ pub(super) struct Contents {
     /// The tables that are verified ahead of the pass, and the progress in the current one.
     pub(super) urgent: BTreeSet<Table>,
     pub(super) urgent_scan: Option<Scan>,
-    /// The tables in which this node has found a difference.
-    pub(super) different: BTreeSet<Table>,
-    /// The saved `TableWrites`; `None` while the node's earlier writes are unknown.
-    pub(super) writes: Option<BTreeMap<u32, bool>>,
 }
 
 /// See the [module](self).
@@ -84,11 +84,7 @@ impl Journal {
     /// Without a readable file, verification starts from the beginning.
     pub(super) fn open(recent: &RecentWrites) -> Self {
         let path = recent.spools.folder().join(FILE);
-        let contents: Contents =
-            serde_json::from_slice(&std::fs::read(&path).unwrap_or_default()).unwrap_or_default();
-        for (relation, is_direct) in contents.writes.iter().flatten() {
-            recent.node.table_writes.record([*relation], *is_direct);
-        }
+        let contents = read(&path);
         Self { path, saved: Mutex::new(contents.clone()), contents: Mutex::new(contents) }
     }
 
@@ -97,8 +93,7 @@ impl Journal {
     }
 
     /// Writes the file if anything has changed.
-    pub(super) async fn save(&self, node: &ThisNode) -> Result<()> {
-        self.lock().writes = Some(node.table_writes.all());
+    pub(super) async fn save(&self) -> Result<()> {
         let (path, contents) = (self.path.clone(), self.lock().clone());
         if *self.saved.lock() != contents {
             let write = move || files::write_json(&path, &contents, 0o600).map(|()| contents);
@@ -120,6 +115,15 @@ impl Journal {
     }
 }
 
+/// When the last pass ended in the database with this spool directory, which may be suspended.
+pub fn last_pass(spool_dir: &Path) -> Option<SystemTime> {
+    read(&spool_dir.join(FILE)).passes.last_ended
+}
+
 pub(super) fn display((schema, name): &Table) -> String {
     format!("{schema}.{name}")
+}
+
+fn read(path: &Path) -> Contents {
+    serde_json::from_slice(&std::fs::read(path).unwrap_or_default()).unwrap_or_default()
 }

@@ -19,9 +19,10 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use super::differences::{self, DifferenceKind};
 use super::key_order::KeyOrder;
 use super::protocol::{
-    BarrierPosition, Call, FetchedRow, Key, Request, TableDefinition, TableName,
+    BarrierPosition, Call, FetchedRow, Key, Request, TableDefinition, TableKind, TableName,
 };
 use super::statements::Statements;
 use super::{Comparisons, repair};
@@ -112,7 +113,7 @@ async fn with_session(
     };
     session.used = Instant::now();
     let answered = tokio::select! {
-        answered = session.ask(comparisons, call.ask) => answered,
+        answered = session.execute(comparisons, call.ask) => answered,
         Err(error) = yield_to_waiters(comparisons), if call.is_automatic => Err(error),
     };
     session.used = Instant::now();
@@ -168,7 +169,35 @@ pub(super) async fn connect(
     Ok(comparisons.node.sql_with(purpose, &settings).await?)
 }
 
+/// Whether the server's storage layer has reported corruption. Any role's code can raise the same SQLSTATEs, for
+/// example in the constraint of a domain, but cannot choose the source file.
+fn is_corruption(error: &anyhow::Error) -> bool {
+    const SOURCE_PREFIXES: [&str; 9] =
+        ["buf", "detoast", "gist", "heap", "md.c", "multixact", "nbt", "pruneheap", "toast"];
+    let error = error.downcast_ref().and_then(tokio_postgres::Error::as_db_error);
+    let file = error
+        .filter(|error| matches!(error.code().code(), "XX001" | "XX002"))
+        .and_then(|error| error.file());
+    file.is_some_and(|file| SOURCE_PREFIXES.iter().any(|prefix| file.starts_with(prefix)))
+}
+
 impl VerifySession {
+    /// Executes a request. If a read reports corruption twice, this node becomes suspect.
+    async fn execute(&mut self, comparisons: &Comparisons, request: Request) -> Result<Bytes> {
+        let Some(table) = request.read_table().map(TableName::table) else {
+            return self.ask(comparisons, request).await;
+        };
+        let first = self.ask(comparisons, request.clone()).await;
+        if !first.as_ref().is_err_and(is_corruption) {
+            return first;
+        }
+        let second = self.ask(comparisons, request).await;
+        if second.as_ref().is_err_and(is_corruption) {
+            differences::record(comparisons, &table, DifferenceKind::Corrupt).await?;
+        }
+        second
+    }
+
     async fn ask(&mut self, comparisons: &Comparisons, ask: Request) -> Result<Bytes> {
         match ask {
             Request::Tables { wanted } => json(&self.tables(wanted).await?),
@@ -253,8 +282,14 @@ impl VerifySession {
                     )
                 },
             )?;
-        let statements =
-            Arc::new(Statements::new(definition, KeyOrder::load(&self.client, definition).await?));
+        let mut references = Vec::new();
+        if self.level >= Level::CONTAINMENT {
+            let sql = include_str!("sql/reference_columns.sql");
+            let rows = self.client.query_again(sql, &[&table.schema, &table.name]).await?;
+            references.extend(rows.iter().map(|row| row.get::<_, String>(0)));
+        }
+        let order = KeyOrder::load(&self.client, definition).await?;
+        let statements = Arc::new(Statements::new(definition, order, references));
         self.statements.insert(table.clone(), statements.clone());
         Ok(statements)
     }
@@ -277,6 +312,13 @@ impl VerifySession {
                     "[]"
                 })?,
                 key: serde_json::from_str(row.get(3))?,
+                kind: match row.get::<_, &str>(7) {
+                    "table" => TableKind::Ordinary,
+                    _ if self.level < Level::CONTAINMENT => continue,
+                    "view" => TableKind::MaterializedView,
+                    _ => TableKind::ExtensionMember,
+                },
+                is_excluded: self.level >= Level::CONTAINMENT && row.get::<_, bool>(8),
             };
             definitions.insert(described.table.clone(), described.clone());
             tables.extend(row.get::<_, bool>(4).then_some(described));

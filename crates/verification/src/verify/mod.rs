@@ -8,12 +8,14 @@
 
 pub mod api;
 pub mod background;
+pub mod differences;
 mod findings;
 mod job;
 mod journal;
 mod key_order;
 mod local;
 mod protocol;
+mod quarantined_rows;
 pub(crate) mod reconcile;
 mod repair;
 mod resolved;
@@ -29,6 +31,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::ids::NodeId;
@@ -40,6 +43,7 @@ use uuid::Uuid;
 
 use crate::api::sql_words;
 use api::{JobBody, JobState};
+pub use journal::last_pass;
 
 /// The metrics of comparisons. The coordinator counts them, except that the repaired node counts repairs.
 #[derive(Default)]
@@ -50,6 +54,7 @@ struct Metrics {
     ranges: Counter,
     differences: Counter,
     repaired_rows: Counter,
+    suspect: Gauge,
 }
 
 impl Metrics {
@@ -71,6 +76,11 @@ impl Metrics {
             "repaired_rows",
             "Rows of this node repaired from another node",
             &metrics.repaired_rows,
+        );
+        registry.register(
+            "synapsedb_replication_suspect",
+            "1 if a table of this node is corrupt or differs from the majority in any database",
+            metrics.suspect.clone(),
         );
         metrics
     }
@@ -121,6 +131,7 @@ pub struct Comparisons {
     pub journal: journal::Journal,
     /// Notified when a table with a gap has been found equal on all nodes, or a change has been retried.
     pub(crate) repair_due: Notify,
+    differences: differences::Differences,
     /// The newest last.
     jobs: Mutex<VecDeque<Arc<Job>>>,
     asked: Notify,
@@ -141,6 +152,7 @@ impl Comparisons {
             journal: journal::Journal::open(&recent),
             recent,
             repair_due: Notify::new(),
+            differences: differences::Differences::default(),
             jobs: Mutex::default(),
             asked: Notify::new(),
             sessions: Mutex::default(),
@@ -178,7 +190,7 @@ impl Comparisons {
         Ok(job)
     }
 
-    /// The tables that differed in their last comparison, among the results that this node retains as coordinator.
+    /// The tables that differed in their last comparison, in the background or coordinated by this node.
     pub fn different_tables(&self) -> Vec<String> {
         let mut different = BTreeSet::new();
         for job in self.jobs.lock().iter() {
@@ -200,7 +212,7 @@ impl Comparisons {
                 }
             }
         }
-        different.extend(self.journal.lock().different.iter().map(journal::display));
+        different.extend(self.differences.table_names());
         different.into_iter().collect()
     }
 

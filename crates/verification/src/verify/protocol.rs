@@ -49,6 +49,10 @@ impl TableName {
         (self.schema.clone(), self.name.clone())
     }
 
+    pub(super) fn is_stored_on(&self, node: NodeId) -> bool {
+        self.part.as_ref().is_none_or(|part| part.nodes.contains(&node))
+    }
+
     pub(super) fn quoted(&self) -> String {
         synapsedb_pg::quote::qualified(&self.schema, &self.name)
     }
@@ -80,6 +84,27 @@ pub(super) struct TableDefinition {
     pub(super) generated: Vec<TypedColumn>,
     /// The primary key, in its order; empty if there is none.
     pub(super) key: Vec<TypedColumn>,
+    #[serde(default)]
+    pub(super) kind: TableKind,
+    /// Whether the table is compared only if an operator names it.
+    #[serde(default)]
+    pub(super) is_excluded: bool,
+}
+
+impl TableDefinition {
+    /// Whether a difference makes a node suspect or keeps a gap open. Otherwise it causes at most a warning.
+    pub(super) fn must_be_equal(&self) -> bool {
+        self.kind == TableKind::Ordinary && !self.is_excluded
+    }
+}
+
+/// The kinds of compared relations. Agents below protocol level 5 compare only ordinary tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TableKind {
+    #[default]
+    Ordinary,
+    ExtensionMember,
+    MaterializedView,
 }
 
 /// A request from the coordinator to a node.
@@ -112,6 +137,27 @@ pub(super) enum Request {
     Set { table: TableName, from: NodeId, rows: Vec<SetRow> },
     /// The comparison is over.
     End,
+}
+
+impl Request {
+    /// The table that the request reads without changing it.
+    pub(super) fn read_table(&self) -> Option<&TableName> {
+        match self {
+            Self::Digest { table, .. }
+            | Self::NextBound { table, .. }
+            | Self::Bounds { table, .. }
+            | Self::Rows { table, .. }
+            | Self::Buckets { table }
+            | Self::BucketRows { table, .. }
+            | Self::Look { table, .. }
+            | Self::Fetch { table, .. } => Some(table),
+            Self::Tables { .. }
+            | Self::Position
+            | Self::Await { .. }
+            | Self::Set { .. }
+            | Self::End => None,
+        }
+    }
 }
 
 /// A [`Request`] of a comparison.

@@ -1,25 +1,30 @@
-//! Compares the tables in which this node has a gap with a node that has all their changes, and copies differing rows.
+//! Compares the tables in which this node has a gap with the nodes that have all their changes, and copies the rows
+//! whose changes were quarantined. Any other row that differs may be the last good copy, and is left unchanged.
+
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use synapsedb_core::gap::TableFacts;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::quote;
 use synapsedb_replica::this_node::gaps::{Table, TableGap};
 
 use super::journal::display;
-use super::protocol::{Participants, TableName};
-use super::table::{self, Slice};
+use super::protocol::{Participants, TableDefinition};
+use super::quarantined_rows::QuarantinedRows;
+use super::table::{self, RepairSource, Slice};
 use super::{Comparisons, Job, background, findings, job};
 
-/// The state of a gap's tables afterwards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The state of a gap's tables afterwards. With several tables, the greatest value applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reconciled {
     Equal,
-    /// Rows differ, and none could be copied.
-    Different,
     /// Another attempt is needed.
     Unconfirmed,
-    /// Verification does not cover the table, which belongs to an extension, for example.
+    /// Only rows without a quarantined change differ, so an operator must decide.
+    Unexplained,
+    /// Rows differ because of quarantined changes, and none could be copied.
+    Different,
+    /// The table need not be equal on all nodes: it is excluded, or belongs to an extension.
     Incomparable,
 }
 
@@ -33,17 +38,17 @@ pub(crate) async fn run(comparisons: &Comparisons, gap: &TableGap) -> Result<Rec
     let participants = Participants::new(comparisons, &job, sources);
     let result = reconcile(&participants, gap).await;
     participants.end().await;
-    if gap.is_difference && matches!(result, Ok(Reconciled::Equal)) {
-        // A comparison of all members ends the warning about the table.
-        comparisons.journal.lock().urgent.extend(gap.table.clone());
-    }
     result
 }
 
-/// The running members that have all changes of a table.
+/// The running members that have all changes of a table, and are not corrupt.
 pub(crate) async fn sources(comparisons: &Comparisons, table: Option<Table>) -> Vec<NodeId> {
     let (table, mut sources) = (table.unwrap_or_default(), Vec::new());
+    let (state, database) = (comparisons.node.raft.state(), comparisons.node.database());
     for member in background::available_members(&comparisons.node) {
+        if state.suspects.get(member, database).is_some_and(|suspicion| suspicion.is_corrupt) {
+            continue;
+        }
         let facts = findings::facts(comparisons, member, &table).await;
         sources.extend(facts.is_ok_and(|facts| facts.is_reference()).then_some(member));
     }
@@ -62,7 +67,7 @@ async fn reconcile(participants: &Participants<'_>, gap: &TableGap) -> Result<Re
     );
     let mut wanted = gap.table.as_ref().map(|(schema, name)| quote::qualified(schema, name));
     let mut tables = job::describe_all(participants, wanted.as_ref()).await?;
-    if tables.is_empty() {
+    if wanted.is_some() && !tables.values().any(must_be_equal) {
         let client = comparisons.node.shared_sql().await?;
         if !client.query(include_str!("sql/is_logged_table.sql"), &[&wanted]).await?.is_empty() {
             return Ok(Reconciled::Incomparable);
@@ -71,54 +76,77 @@ async fn reconcile(participants: &Participants<'_>, gap: &TableGap) -> Result<Re
             (wanted, tables) = (None, job::describe_all(participants, None).await?);
         }
     }
-    let (mut is_equal, mut is_stuck) = (true, false);
-    for name in tables.keys().filter(|name| is_stored(name, here)) {
-        let (source, facts) = choose_source(participants, name).await?;
-        let pair = Participants { nodes: vec![source, here], ..*participants };
+    let mut result = Reconciled::Equal;
+    for (name, definitions) in &tables {
+        if !name.is_stored_on(here) || !must_be_equal(definitions) {
+            continue;
+        }
         let definition =
             job::common_definition(participants, &tables, name).with_context(|| {
                 format!("the definition of table {} differs", display(&name.table()))
             })?;
-        let body =
-            table::verify(&pair, definition, gap.may_repair.then_some(source), Slice::default())
-                .await?
-                .body;
-        is_stuck |= body.left > 0 && body.repaired == 0;
-        // A row that changes at every check has been overwritten by replication, but perhaps only in part.
-        is_equal &=
-            body.is_equal() && (body.in_flight == 0 || !facts.has_partial_updates && !body.keyless);
-        is_equal &= findings::facts(comparisons, source, &name.table()).await?.is_reference();
+        result = result.max(match reconcile_table(participants, definition).await? {
+            // The gap's changes may have been meant for any of the tables.
+            Reconciled::Unexplained if gap.table != Some(name.table()) => Reconciled::Different,
+            other => other,
+        });
     }
     ensure!(comparisons.node.raft.state().epoch == epoch, "the primary has changed");
     ensure!(
         job::describe_all(participants, wanted.as_ref()).await? == tables,
         "the schema has changed"
     );
-    Ok(match (is_equal, is_stuck) {
-        (true, _) => Reconciled::Equal,
-        (false, true) => Reconciled::Different,
-        (false, false) => Reconciled::Unconfirmed,
-    })
+    Ok(result)
 }
 
-/// Prefers the primary, whose rows the clients have seen.
-async fn choose_source(
+fn must_be_equal(definitions: &BTreeMap<NodeId, TableDefinition>) -> bool {
+    definitions.values().any(TableDefinition::must_be_equal)
+}
+
+async fn reconcile_table(
     participants: &Participants<'_>,
-    name: &TableName,
-) -> Result<(NodeId, TableFacts)> {
-    let (primary, mut members) =
-        (participants.comparisons.node.raft.state().primary, participants.nodes.clone());
-    members.retain(|member| *member != participants.here() && is_stored(name, *member));
-    members.sort_by_key(|member| Some(*member) != primary);
-    for member in members {
-        let facts = findings::facts(participants.comparisons, member, &name.table()).await?;
-        if facts.is_reference() {
-            return Ok((member, facts));
+    definition: &TableDefinition,
+) -> Result<Reconciled> {
+    let (comparisons, here) = (participants.comparisons, participants.here());
+    let (state, table) = (comparisons.node.raft.state(), definition.table.table());
+    let mut nodes = Vec::new();
+    for &member in &participants.nodes {
+        if member != here
+            && definition.table.is_stored_on(member)
+            && findings::facts(comparisons, member, &table).await?.is_reference()
+        {
+            nodes.push(member);
         }
     }
-    bail!("no running node has all changes of table {}", display(&name.table()))
-}
-
-fn is_stored(name: &TableName, node: NodeId) -> bool {
-    name.part.as_ref().is_none_or(|part| part.nodes.contains(&node))
+    // A suspect node can prevent the copy of a row by disagreeing, but confirms nothing.
+    let mut sources = nodes.clone();
+    sources.retain(|member| state.suspects.get(*member, comparisons.node.database()).is_none());
+    sources.sort_by_key(|member| Some(*member) != state.primary);
+    let &source = sources.first().with_context(|| {
+        format!("no running node that is not suspect has all changes of table {}", display(&table))
+    })?;
+    nodes.push(here);
+    let quarantined = QuarantinedRows::load(&comparisons.node, definition).await?;
+    let from = Some(RepairSource { node: source, only: Some(&quarantined) });
+    let compared = Participants { nodes, ..*participants };
+    let outcome = table::verify(&compared, definition, from, Slice::default()).await?;
+    sources.retain(|member| {
+        let is_pair = |node: NodeId| node == here || node == *member;
+        outcome.disagreements.iter().all(|row| row.among(is_pair).is_none())
+    });
+    let body = &outcome.body;
+    // Before a retry, this node would also equal a node that has lost a quarantined row.
+    let must_retry = outcome.has_failed_repair && quarantined.has_unapplied;
+    let Some(&equal) = sources.first().filter(|_| !must_retry) else {
+        return Ok(match outcome.has_failed_repair || quarantined.has_unidentified {
+            true if body.repaired > 0 => Reconciled::Unconfirmed,
+            true => Reconciled::Different,
+            false => Reconciled::Unexplained,
+        });
+    };
+    let facts = findings::facts(comparisons, equal, &table).await?;
+    // A row that changes at every check has been overwritten by replication, but perhaps only in part.
+    let is_decided =
+        body.undecided == 0 && (body.in_flight == 0 || !facts.has_partial_updates && !body.keyless);
+    Ok(if is_decided && facts.is_reference() { Reconciled::Equal } else { Reconciled::Unconfirmed })
 }

@@ -148,7 +148,11 @@ impl TableRepair<'_> {
             seen.content = surplus.to_string();
         }
         let taken = transaction.query(&self.statements.delete(&row.key, &seen), &[]).await?;
-        Ok(taken.first().map(|taken| DeletedRow { row: taken.get(0), commit_time: taken.get(1) }))
+        Ok(taken.first().map(|first| DeletedRow {
+            row: first.get(0),
+            commit_time: first.get(1),
+            copies: taken.len(),
+        }))
     }
 
     async fn log(
@@ -159,7 +163,10 @@ impl TableRepair<'_> {
         is: Option<String>,
     ) -> Result<()> {
         let key = serde_json::to_string(&self.statements.named_key(&row.key))?;
-        let detail = format!("set as it is on node {}", self.from);
+        let detail = match was.copies {
+            0 | 1 => format!("set as it is on node {}", self.from),
+            copies => format!("set as it is on node {}; {copies} copies were deleted", self.from),
+        };
         let (from, time) = (i32::from(self.from.get()), row.commit_time());
         let TableName { schema, name, .. } = self.table;
         let parameters: [&(dyn ToSql + Sync); 9] =
@@ -174,4 +181,6 @@ impl TableRepair<'_> {
 struct DeletedRow {
     row: Option<String>,
     commit_time: Option<String>,
+    /// More than one only in a table without a primary key.
+    copies: usize,
 }

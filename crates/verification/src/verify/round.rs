@@ -1,17 +1,17 @@
 //! One round of background verification: continues the urgent tables and the pass for a short time.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use synapsedb_cluster::http::api::rfc3339;
-use synapsedb_core::gap::{TableFacts, judge_difference};
+use synapsedb_core::ids::NodeId;
 use synapsedb_replica::this_node::gaps::Table;
 
 use super::findings::{self, Findings};
 use super::job::{self, Tables};
 use super::journal::{Scan, display};
-use super::protocol::{Participants, RequestError, TableName};
+use super::protocol::{Participants, RequestError, TableDefinition, TableName};
 use super::table::{self, Outcome, Slice};
 
 /// The minimum time for comparing rows. A round takes longer if its sessions were slow to open.
@@ -131,6 +131,7 @@ impl<'a> Round<'a> {
                 return Ok(Progress::Skipped);
             };
             scan.is_equal &= self.has_all_members && outcome.body.is_equal();
+            scan.unconfirmed.extend(self.unconfirmed(&name, &outcome));
             scan.after = outcome.stopped_at;
             if outcome.body.left > 0 {
                 self.confirm(&name, Slice { after, through: scan.after.clone(), deadline: None })
@@ -140,8 +141,30 @@ impl<'a> Round<'a> {
                 return Ok(Progress::Paused);
             }
         }
-        self.findings.equal.extend(scan.is_equal.then(|| (scan.table.clone(), scan.started)));
+        let table = scan.table.clone();
+        match scan.is_equal {
+            true => self.findings.equal.push((table, scan.started)),
+            false => self.findings.completed.push((table, scan.started, scan.unconfirmed.clone())),
+        }
         Ok(Progress::Done)
+    }
+
+    /// The members that store a table or part.
+    fn members(&self, name: &TableName) -> Vec<NodeId> {
+        let state = self.participants.comparisons.node.raft.state();
+        state.present().map(|(node, _)| node).filter(|node| name.is_stored_on(*node)).collect()
+    }
+
+    /// The members that a comparison has not found to agree with a majority.
+    fn unconfirmed(&self, name: &TableName, outcome: &Outcome) -> Vec<NodeId> {
+        let members = self.members(name);
+        let mut nodes = members.clone();
+        nodes.retain(|node| !self.participants.nodes.contains(node));
+        if 2 * nodes.len() >= members.len() {
+            return members;
+        }
+        nodes.extend(outcome.disagreements.iter().flat_map(|row| row.minority(members.len())));
+        nodes
     }
 
     /// Returns `None` if the table cannot be compared now. Drift detection reports differing definitions.
@@ -163,39 +186,39 @@ impl<'a> Round<'a> {
     async fn confirm(&mut self, name: &TableName, slice: Slice) -> Result<()> {
         let (participants, comparisons, table) =
             (self.participants, self.participants.comparisons, name.table());
-        let (state, mut facts) = (comparisons.node.raft.state(), BTreeMap::new());
+        let (state, mut references) = (comparisons.node.raft.state(), BTreeSet::new());
         let Some(outcome) =
             self.compare(name, slice).await?.filter(|outcome| outcome.body.left > 0)
         else {
             return Ok(());
         };
         for member in &participants.nodes {
-            facts.insert(*member, findings::facts(comparisons, *member, &table).await?);
+            let facts = findings::facts(comparisons, *member, &table).await?;
+            references.extend(facts.is_reference().then_some(*member));
         }
         let current = job::describe_all(participants, Some(&name.quoted())).await?;
         ensure!(comparisons.node.raft.state().epoch == state.epoch, "the primary has changed");
-        if current.get(name) != self.tables.get(name)
-            || !facts.values().all(TableFacts::is_reference)
-        {
+        let rows = outcome.disagreements.iter();
+        let rows: Vec<_> =
+            rows.filter_map(|row| row.among(|node| references.contains(&node))).collect();
+        if current.get(name) != self.tables.get(name) || rows.is_empty() {
             return Ok(());
         }
         comparisons.metrics.differences.inc_by(outcome.body.left);
-        let mut contents = comparisons.journal.lock();
-        if contents.different.insert(table.clone()) {
+        if !comparisons.differences.contains(&table) {
             let table = display(&table);
             tracing::error!(table, "rows differ between the nodes; see `synapsedb verify`");
-            contents.passes.last_difference =
+            comparisons.journal.lock().passes.last_difference =
                 Some(format!("{table} at {}", rfc3339(SystemTime::now())));
         }
-        let Some(primary) = state.primary else { return Ok(()) };
-        let mut members = state.present().count();
-        if let Some(part) = &name.part {
-            facts.retain(|member, _| part.nodes.contains(member));
-            members = part.nodes.len();
+        let (members, mut suspects) = (self.members(name).len(), BTreeSet::new());
+        if let Some(primary) = state.primary
+            && job::common_definition(participants, &current, name)
+                .is_some_and(TableDefinition::must_be_equal)
+        {
+            suspects.extend(rows.iter().flat_map(|row| row.outvoted(primary, members)));
         }
-        for (member, repair) in judge_difference(&facts, members, primary, &outcome.differing) {
-            self.findings.incomplete.push((member, table.clone(), repair));
-        }
+        self.findings.different.push((table, suspects));
         Ok(())
     }
 }

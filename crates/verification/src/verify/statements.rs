@@ -8,7 +8,7 @@ use synapsedb_pg::quote;
 use synapsedb_replica::recent::keys;
 
 use super::key_order::KeyOrder;
-use super::protocol::{Key, Range, TableDefinition, TypedColumn};
+use super::protocol::{Key, Range, TableDefinition, TableKind, TypedColumn};
 
 /// The SQL fragments for a table's statements.
 pub(super) struct Statements {
@@ -19,10 +19,17 @@ pub(super) struct Statements {
     key: Vec<TypedColumn>,
     generated: Vec<TypedColumn>,
     order: KeyOrder,
+    kind: TableKind,
+    /// The columns that can contain references to objects, such as arrays of `regclass`.
+    references: Vec<String>,
 }
 
 impl Statements {
-    pub(super) fn new(described: &TableDefinition, order: KeyOrder) -> Self {
+    pub(super) fn new(
+        described: &TableDefinition,
+        order: KeyOrder,
+        references: Vec<String>,
+    ) -> Self {
         let table = quote::qualified(&described.table.schema, &described.table.name);
         let part = described.table.part.as_ref().map(|part| part.condition.clone());
         Self {
@@ -32,6 +39,8 @@ impl Statements {
             key: described.key.clone(),
             generated: described.generated.clone(),
             order,
+            kind: described.kind,
+            references,
         }
     }
 
@@ -126,13 +135,16 @@ impl Statements {
     }
 
     fn bind(&self, template: &str, range: &Range, parameters: &[Option<&str>]) -> OwnerStatement {
-        OwnerStatement::new(&self.table, &self.fill(template, range), parameters)
+        let statement = OwnerStatement::new(&self.table, &self.fill(template, range), parameters);
+        // The check for user code needs LOCK TABLE, which materialized views do not support.
+        if self.kind == TableKind::MaterializedView { statement.always() } else { statement }
     }
 
     fn fill(&self, template: &str, range: &Range) -> String {
         let list = |parts: &mut dyn Iterator<Item = String>| parts.collect::<Vec<_>>().join(", ");
         let places = || 1..=self.key.len();
-        let row = list(&mut self.columns.iter().chain(&self.generated).map(comparable));
+        let columns = self.columns.iter().chain(&self.generated);
+        let row = list(&mut columns.map(|column| comparable(column, &self.references)));
         let parts = [
             ("table", self.table.clone()),
             ("hash", format!("pg_catalog.hashtextextended(row({row})::text collate \"C\", 0)")),
@@ -181,13 +193,18 @@ fn column(column: &TypedColumn) -> String {
 
 /// Omits what replication cannot preserve: the output of `xml` drops a leading newline each time, and a reference to a
 /// dropped object prints as a local OID.
-fn comparable(typed: &TypedColumn) -> String {
+fn comparable(typed: &TypedColumn, references: &[String]) -> String {
     match typed.r#type.as_str() {
         "xml" => format!("pg_catalog.ltrim({}, pg_catalog.chr(10))", text(typed)),
         "regclass" | "regproc" | "regprocedure" | "regtype" | "regrole" | "regnamespace"
         | "regconfig" => {
             format!("pg_catalog.regexp_replace({}::text, '^[0-9]+$', '-')", column(typed))
         }
+        // The OIDs of users' objects have at least five digits.
+        _ if references.contains(&typed.name) => format!(
+            "pg_catalog.regexp_replace({}, '[[:<:]][0-9][0-9][0-9][0-9][0-9]+[[:>:]]', '-', 'g')",
+            text(typed)
+        ),
         _ => column(typed),
     }
 }
@@ -206,11 +223,13 @@ mod tests {
             |name: &str, kind: &str| TypedColumn { name: name.into(), r#type: kind.into() };
         let table = TableDefinition {
             generated: Vec::new(),
+            kind: TableKind::Ordinary,
+            is_excluded: false,
             table: TableName { schema: "public".into(), name: "t\"s".into(), part: None },
             columns: vec![column("a", "integer"), column("b", "text")],
             key: vec![column("b", "text"), column("a", "integer")],
         };
-        Statements::new(&table, KeyOrder::built_in(&table))
+        Statements::new(&table, KeyOrder::built_in(&table), Vec::new())
     }
 
     #[test]

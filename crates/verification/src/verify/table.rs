@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::Level;
 use synapsedb_core::verify::{
-    Digest, Fault, RangeVerdict, RecheckLimits, RowSample, RowState, RowVerdict, differing_from,
+    Digest, Disagreement, Fault, RangeVerdict, RecheckLimits, RowSample, RowState, RowVerdict,
     faults, judge_range, judge_row,
 };
 use synapsedb_replica::config::VerifyConfig;
@@ -14,8 +14,9 @@ use synapsedb_replica::config::VerifyConfig;
 use super::api::{DifferenceBody, TableBody};
 use super::protocol::{
     FetchedRow, Key, Participants, Range, Request, RequestError, SetOutcome, SetRow,
-    TableDefinition, TableName,
+    TableDefinition, TableKind, TableName,
 };
+use super::quarantined_rows::{NamedValues, QuarantinedRows};
 use super::{Job, findings, job};
 
 /// The number of parts into which a differing range is split.
@@ -46,8 +47,18 @@ pub(super) struct Outcome {
     pub(super) body: TableBody,
     /// The last compared key, if the deadline has passed before the end of the slice.
     pub(super) stopped_at: Option<Key>,
-    /// The nodes that have other rows than the primary.
-    pub(super) differing: BTreeSet<NodeId>,
+    /// How the rows that still differ divide the nodes.
+    pub(super) disagreements: BTreeSet<Disagreement>,
+    /// Whether a row that was to be repaired still differs.
+    pub(super) has_failed_repair: bool,
+}
+
+/// The node from which differing rows are copied.
+#[derive(Clone, Copy)]
+pub(super) struct RepairSource<'a> {
+    pub(super) node: NodeId,
+    /// Limits an automatic repair to these rows. Each is copied only to this node, and only if all others agree on it.
+    pub(super) only: Option<&'a QuarantinedRows>,
 }
 
 /// A row that differed in a check.
@@ -79,16 +90,16 @@ pub(super) fn body(
 pub(super) async fn verify(
     participants: &Participants<'_>,
     described: &TableDefinition,
-    from: Option<NodeId>,
+    from: Option<RepairSource<'_>>,
     slice: Slice,
 ) -> Result<Outcome, RequestError> {
     let (job, keyless) = (participants.job, described.key.is_empty());
     let mut nodes = participants.nodes.clone();
-    nodes.retain(|node| described.table.part.as_ref().is_none_or(|part| part.nodes.contains(node)));
+    nodes.retain(|node| described.table.is_stored_on(*node));
     let guide = nodes.iter().copied().max_by_key(|node| *node == participants.here());
     let guide = guide
         .ok_or_else(|| RequestError::Failed("no replica of some shards responds".to_owned()))?;
-    let from = from.filter(|from| nodes.contains(from));
+    let from = from.filter(|from| nodes.contains(&from.node));
     let mut comparison = Comparison {
         participants: &Participants { nodes, ..*participants },
         guide,
@@ -99,14 +110,16 @@ pub(super) async fn verify(
         keyless,
         is_one_row: keyless
             && (participants.level < Level::GAPS || !job.is_automatic && from.is_none()),
-        differing: BTreeSet::new(),
+        disagreements: BTreeSet::new(),
+        has_failed_repair: false,
         from,
         body: body(&described.table, None, None),
         suspects: Vec::new(),
         late: 0,
     };
     let stopped_at = comparison.run(slice).await?;
-    Ok(Outcome { body: comparison.body, stopped_at, differing: comparison.differing })
+    let Comparison { body, disagreements, has_failed_repair, .. } = comparison;
+    Ok(Outcome { body, stopped_at, disagreements, has_failed_repair })
 }
 
 struct Comparison<'a> {
@@ -120,8 +133,9 @@ struct Comparison<'a> {
     keyless: bool,
     /// Whether a keyless table is treated as a single row. Otherwise the hash of a row serves as its key.
     is_one_row: bool,
-    differing: BTreeSet<NodeId>,
-    from: Option<NodeId>,
+    disagreements: BTreeSet<Disagreement>,
+    has_failed_repair: bool,
+    from: Option<RepairSource<'a>>,
     body: TableBody,
     suspects: Vec<Suspect>,
     /// The number of barrier timeouts.
@@ -368,15 +382,60 @@ impl Comparison<'_> {
         for suspect in &settled.different {
             self.name(suspect);
         }
-        match self.from {
-            Some(from) if !settled.different.is_empty() => {
-                self.repair(from, settled.different).await
-            }
-            Some(_) | None => {
-                self.body.left += found;
-                Ok(())
+        let mut repairable = Vec::new();
+        for suspect in settled.different {
+            match self.may_repair(&suspect).await? {
+                true => repairable.push(suspect),
+                false => self.leave_different(&suspect),
             }
         }
+        match self.from {
+            Some(from) if !repairable.is_empty() => self.repair(from.node, repairable).await,
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn leave_different(&mut self, suspect: &Suspect) {
+        self.body.left += 1;
+        self.disagreements.extend(suspect.looks.last().map(Disagreement::of));
+    }
+
+    /// Whether all nodes but this one agree on a row.
+    fn others_agree(&self, sample: &RowSample) -> bool {
+        Disagreement::of(sample).among(|node| node != self.participants.here()).is_none()
+    }
+
+    /// Whether a differing row is within the scope of the repair.
+    async fn may_repair(&mut self, suspect: &Suspect) -> Result<bool, RequestError> {
+        let Some(RepairSource { node: source, only: Some(quarantined) }) = self.from else {
+            return Ok(self.from.is_some());
+        };
+        let TableDefinition { key, columns, .. } = self.definition;
+        let is_quarantined = |values: &[Option<String>]| {
+            let mut row = NamedValues::new();
+            for (column, text) in key.iter().zip(&suspect.key) {
+                row.insert(&column.name, Some(text.as_bytes()));
+            }
+            for (column, text) in columns.iter().zip(values) {
+                row.insert(&column.name, text.as_deref().map(str::as_bytes));
+            }
+            quarantined.contains(&row)
+        };
+        if !quarantined.needs_values(self.definition) {
+            return Ok(is_quarantined(&[]));
+        }
+        for node in [self.participants.here(), source] {
+            match self.fetch(node, std::slice::from_ref(suspect)).await {
+                Ok(rows) if rows.iter().flatten().any(|row| is_quarantined(&row.values)) => {
+                    return Ok(true);
+                }
+                Ok(_) => {}
+                // The row may be too large for a call, in which case only a retry can apply its change.
+                Err(RequestError::Failed(_)) => self.has_failed_repair = true,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(false)
     }
 
     fn add_undecided(&mut self, settled: &SuspectVerdicts) {
@@ -390,9 +449,6 @@ impl Comparison<'_> {
     /// Counts a difference, and lists it unless the list is full.
     fn name(&mut self, suspect: &Suspect) {
         let Some(look) = suspect.looks.last() else { return };
-        let primary = self.participants.comparisons.node.raft.state().primary;
-        self.differing
-            .extend(primary.into_iter().flat_map(|primary| differing_from(look, primary)));
         let faults = faults(look);
         for (node, fault) in &faults {
             let counts = self.body.faults.entry(node.get()).or_default();
@@ -421,6 +477,9 @@ impl Comparison<'_> {
                 "a table that has no primary key cannot be repaired until all agents are updated"
                     .to_owned();
             reasons.insert(Key::new(), reason);
+        } else if self.definition.kind == TableKind::MaterializedView {
+            let reason = "a materialized view cannot be repaired; run REFRESH MATERIALIZED VIEW";
+            reasons.extend(left.iter().map(|suspect| (suspect.key.clone(), reason.to_owned())));
         } else {
             for _ in 0..REPAIRS_MAX {
                 if self.job.is_automatic {
@@ -440,8 +499,9 @@ impl Comparison<'_> {
                 }
             }
         }
-        self.body.left += left.len() as u64;
         for suspect in left {
+            self.has_failed_repair = true;
+            self.leave_different(&suspect);
             let named = self.body.differences.iter_mut().find(|named| named.key == suspect.key);
             if let Some(named) = named {
                 let reason = reasons.remove(&suspect.key);
@@ -494,12 +554,11 @@ impl Comparison<'_> {
         Ok(refused)
     }
 
-    async fn set_some(
-        &mut self,
+    async fn fetch(
+        &self,
         from: NodeId,
         suspects: &[Suspect],
-        refused: &mut BTreeMap<Key, String>,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Vec<Option<FetchedRow>>, RequestError> {
         // The rows of a keyless table are found by their locations.
         let locate = |suspect: &Suspect| {
             let state = suspect.looks.last().and_then(|look| look.get(&from)?.clone());
@@ -513,14 +572,25 @@ impl Comparison<'_> {
             .iter()
             .map(|suspect| if self.keyless { locate(suspect) } else { suspect.key.clone() })
             .collect();
-        let ask = Request::Fetch { table: self.table.clone(), keys };
-        let fetched: Vec<Option<FetchedRow>> = self.participants.ask(from, ask).await?;
+        self.participants.ask(from, Request::Fetch { table: self.table.clone(), keys }).await
+    }
+
+    async fn set_some(
+        &mut self,
+        from: NodeId,
+        suspects: &[Suspect],
+        refused: &mut BTreeMap<Key, String>,
+    ) -> Result<(), RequestError> {
+        let fetched = self.fetch(from, suspects).await?;
         for node in self.participants.nodes.iter().filter(|node| **node != from) {
             let rows = suspects.iter().zip(&fetched).filter_map(|(suspect, row)| {
                 // A newer version is still to be replicated, and would take effect twice.
                 let is_newer = suspect.looks.last()?.get(&from)?.as_ref()
                     != row.as_ref().map(|row| &row.state);
                 if is_newer && (self.keyless || self.job.is_automatic) {
+                    return None;
+                }
+                if self.job.is_automatic && !self.others_agree(suspect.looks.last()?) {
                     return None;
                 }
                 let seen = suspect.looks.last()?.get(node)?.clone();

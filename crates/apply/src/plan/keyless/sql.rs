@@ -54,8 +54,9 @@ pub(crate) fn find_one(plan: &Plan, first: usize, source: ValueSource) -> String
     }
 }
 
-/// The statement that applies a set, whose arrays are its parameters. It returns the number of missing rows.
-pub(crate) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
+/// The statement that applies a set, whose arrays are its parameters. It returns the number of missing rows, or fails
+/// on a missing row if the table `has_gap`.
+pub(crate) fn apply_set(plan: &Plan, set: &ChangeSet, has_gap: bool) -> String {
     let table = plan.table();
     let change = match set.is_update {
         true => {
@@ -88,7 +89,7 @@ pub(crate) fn apply_set(plan: &Plan, set: &ChangeSet) -> String {
         candidates = candidates(plan),
         change = change,
         rows = set.rows,
-        required = if set.is_chained { set.rows } else { 0 },
+        required = if set.is_chained || has_gap { set.rows } else { 0 },
     )
 }
 

@@ -2,6 +2,7 @@
 
 use synapsedb_core::change::Change;
 use synapsedb_replica::recent::old_values;
+use synapsedb_replica::this_node::ThisNode;
 
 use crate::failure::{ChangeError, ChangeResult};
 use crate::plan::Plan;
@@ -15,6 +16,14 @@ use crate::session::Parameter;
 type Statement<'v> = (String, Vec<Parameter<'v>>);
 
 impl Plan {
+    /// Whether a missing row may be due to a gap. Its change is then quarantined too, so that the repair knows the row.
+    /// Only the slow path notices that a keyless row is missing.
+    pub(crate) fn has_keyless_gap(&self, node: &ThisNode) -> bool {
+        self.keys.is_none()
+            && !node.gaps.is_empty()
+            && node.gaps.concerns(&(self.schema.clone(), self.name.clone()))
+    }
+
     /// The statement for a change that has the whole old row, and its parameters.
     pub(super) fn by_old_row<'v>(&self, change: &RowChange<'_, 'v>) -> Statement<'v> {
         let statement = |change: &RowChange<'_, 'v>| {
@@ -54,6 +63,11 @@ pub(crate) async fn apply_keyless(
     }
     let statements = target.plan.statements_by_old_row(change);
     if !write_found(target, &statements).await? && shape != Shape::Insert {
+        if !target.replay.is_active() && target.plan.has_keyless_gap(&target.recent.node) {
+            return Err(ChangeError::row(
+                "the row does not exist, and an earlier change is quarantined",
+            ));
+        }
         let conflict = Conflict::new("missing", "skipped").remote(row);
         log_conflict(target, conflict).await?;
     }

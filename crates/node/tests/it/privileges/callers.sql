@@ -7,6 +7,7 @@ begin
         'set_policy(''callers.other'', ''first_write_wins'')', 'set_delta(''callers.other'', ''n'')',
         'distribute(''callers.other'', ''missing'')', 'distribute(''callers.other'', ''missing'', 2)', 'undistribute(''callers.other'')',
         'set_shard_local(''callers.other_function()'')', 'gather_shards(null, 0, ''{callers.other}'', ''select 1'')',
+        'set_verification(''callers.other'', false)', 'set_verification_as(''synapsedb_admin'', ''callers.other'', false)',
         'set_policy_as(''synapsedb_admin'', ''callers.other'', ''first_write_wins'')']
     loop
         begin

@@ -11,7 +11,7 @@ do $empty$
 declare
     tables constant regclass[] := string_to_array('synapsedb.conflict, synapsedb.quarantine, synapsedb.orphan, synapsedb.orphan_statement,
         synapsedb.revert, synapsedb.global_commit, synapsedb.duplicate_commit, synapsedb.pending_ddl, synapsedb.table_gap,
-        synapsedb.large_object, synapsedb.large_object_attributes, synapsedb.large_object_page', ',')::regclass[];
+        synapsedb.table_difference, synapsedb.large_object, synapsedb.large_object_attributes, synapsedb.large_object_page', ',')::regclass[];
 begin
     if exists (select from unnest(tables) t where pg_relation_size(t) > 0) then
         execute 'truncate ' || array_to_string(tables, ', ');

@@ -11,7 +11,7 @@ select (select pg_catalog.count(*) from (
             and pg_catalog.bool_or(substr(data, 1, 1) = 'T' or substr(data, 1, 1) in ('I', 'U', 'D') and substr(data, 2, 4) not in (
                 select pg_catalog.oidsend(oid) from pg_catalog.pg_class
                 where relnamespace = 'synapsedb'::pg_catalog.regnamespace
-                    and relname not in ('ddl', 'policy', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement',
+                    and relname not in ('ddl', 'policy', 'verify_exclusion', 'global_object', 'sequence_taken', 'orphan', 'orphan_statement',
                         'migration', 'copy_progress', 'stream_control',
                         'large_object', 'large_object_attributes', 'large_object_page')))) unpublished),
     (select pg_catalog.count(*) from pg_catalog.pg_subscription)

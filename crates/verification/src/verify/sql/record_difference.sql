@@ -1,3 +1,6 @@
--- Records that table $1.$2 differs from the primary's, and whether it may be repaired automatically.
-insert into synapsedb.table_gap (id, local_relation, schema_name, table_name, kind, may_repair)
-values (pg_catalog.nextval('synapsedb.quarantine_id_seq'), synapsedb.relation_oid($1, $2), $1, $2, 'different', $3)
+-- Records a difference of kind $3 in table $1.$2. A mere warning does not end a suspicion.
+insert into synapsedb.table_difference as known (relation, kind)
+select relation, $3::text from synapsedb.relation_oid($1, $2) as relation where relation is not null
+on conflict (relation) do update set kind = case known.kind when 'corrupt' then known.kind else excluded.kind end,
+    found_at = excluded.found_at
+where known.kind = 'different' or excluded.kind <> 'different'

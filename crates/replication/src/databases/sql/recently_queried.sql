@@ -1,0 +1,4 @@
+-- The databases in which a client has recently run a statement.
+select distinct datname::text from pg_catalog.pg_stat_activity
+where backend_type = 'client backend' and datname is not null and application_name !~ '^synapsedb($|[ :_])'
+    and (state = 'active' or state_change > pg_catalog.now() - interval '10 seconds')
