@@ -151,3 +151,39 @@ async fn an_additional_database_gets_past_the_transaction() {
     endpoint.sql(&format!("{}; drop table bad", write(2))).await;
     databases::all_show(&cluster, "shop", LEDGER, &["1", "2"]).await;
 }
+
+/// PostgreSQL 18.6 gives a catalog row the command ID of the rolled-back row whose location it reuses; 15.20 does not.
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_that_reuses_rolled_back_catalog_rows_is_replicated() {
+    let cluster = cluster().await;
+    let (origin, session) = (cluster.node(1), cluster.node(1).session().await);
+    let renames =
+        "alter table ledger rename to renamed; alter table renamed rename to ledger;".repeat(5);
+    origin.agent_server().sql("vacuum (index_cleanup on) pg_class").await;
+    session.rows(&format!("begin; savepoint s; {renames} rollback to s")).await.unwrap();
+    origin.agent_server().sql("vacuum (index_cleanup on) pg_class").await;
+    let rest = format!(
+        "comment on table ledger is ''; insert into ledger values (1); {renames} alter table ledger add v int; commit"
+    );
+    session.rows(&rest).await.unwrap();
+    cluster.write_endpoint().sql("insert into ledger values (2, 2)").await;
+    cluster.all_show("select id, coalesce(v, 0) from ledger order by id", &["1|0", "2|2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_of_more_than_one_gigabyte_stays_on_its_node() {
+    if synapsedb_dev::place::available_bytes().is_some_and(|bytes| bytes < 6 << 30) {
+        return crate::skip_on_this_machine("it needs 6 GiB of memory");
+    }
+    let cluster = cluster().await;
+    let origin = cluster.node(1);
+    origin.sql("create table large (id int primary key, a text, b text, c text)").await;
+    let insert = "set default_toast_compression = lz4; insert into ledger values (1);
+        create temporary table compressed as select repeat(repeat('x', 1 << 20), 350) v;
+        insert into large select 1, v, v, v from compressed";
+    origin.sql(insert).await;
+    cluster.write_endpoint().sql("insert into ledger values (2)").await;
+    cluster.all_show(LEDGER, &["1", "2"]).await;
+    assert_eq!(origin.rows(REPORTED).await, ["large|1"]);
+    assert_eq!(origin.value("select octet_length(c) >> 20 from large").await, "350");
+}

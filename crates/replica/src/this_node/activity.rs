@@ -214,7 +214,7 @@ impl ActivityTracker {
             inner.decoding_errors.filter(|(_, count)| *count >= DECODING_ATTEMPTS)?;
         Some(format!(
             "the server cannot decode its WAL after {position}: {}. The peers have not received this node's later \
-             commits. Re-seed this node (synapsedb node reseed)",
+             commits. Fix the cause, or re-seed this node (synapsedb node reseed)",
             inner.publish_error.as_deref().unwrap_or_default()
         ))
     }
