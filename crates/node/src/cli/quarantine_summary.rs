@@ -85,6 +85,9 @@ fn general(reason: &str) -> String {
 /// What mends a cause, by the server's code.
 fn remedy(kind: &str, code: &str) -> &'static str {
     match code {
+        _ if kind == "undecodable" => {
+            "correct the rows on these nodes; then skip, and verify the table"
+        }
         "SY002" => "nothing: the change is retried until the other node responds",
         "42501" => "grant the missing privileges on these nodes; then retry",
         // A role is such an object too.

@@ -220,6 +220,9 @@ impl AffectedRows {
                 clear_quarantine(client, name, rows).await?;
                 continue;
             }
+            if rows.keys().is_none() {
+                check_no_omitted_rows(client, name).await?;
+            }
             let columns = table.copied_columns();
             // All rows are deleted first, because they may hold each other's unique values.
             for keys in batches(rows) {
@@ -239,6 +242,17 @@ impl AffectedRows {
         }
         Ok(inserted)
     }
+}
+
+/// Fails if replacing the whole table could delete the only copy of a row.
+async fn check_no_omitted_rows(client: &Client, table: &TableName) -> Result<()> {
+    let (schema, name) = table;
+    let row = client.query_one(include_str!("sql/has_omitted_rows.sql"), &[schema, name]).await?;
+    ensure!(
+        !row.get::<_, bool>(0),
+        "table {schema}.{name} may have rows that exist only on this node; see `synapsedb repl quarantine`"
+    );
+    Ok(())
 }
 
 /// Deletes the rows with these keys, or all rows.
