@@ -6,11 +6,14 @@
 -- The original expressions. Rows never outlive their transaction. The table's own constraint supplies the replacement.
 -- A row without an expression stands for the identity column with that number.
 create unlogged table if not exists synapsedb.skipped_check (id oid, relation oid, expression pg_node_tree, check (true));
+-- A row without an ID stands for the NOT NULL constraint of a domain.
+call synapsedb.ensure_column('synapsedb.skipped_check', 'domain', 'oid');
+call synapsedb.ensure_column('synapsedb.skipped_check', 'was_not_null', 'boolean');
 
--- The check constraints of the domains in a table's columns, at any depth.
-create or replace function synapsedb.domain_checks(relation oid) returns oid[]
+-- The domains in a table's columns, at any depth.
+create or replace function synapsedb.column_domains(relation oid) returns oid[]
 language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
-set plan_cache_mode = force_generic_plan as $checks$
+set plan_cache_mode = force_generic_plan as $domains$
 begin
     if not exists (select from pg_attribute where attrelid = relation and atttypid >= 16384) then
         return '{}';
@@ -24,13 +27,41 @@ begin
                     || array(select rngsubtype from pg_range where t.oid in (rngtypid, rngmultitypid))
                 from pg_type t where t.oid = used.type)) part
             where part >= 16384)
-        select oid from pg_constraint where contypid = any (array(table used)) and contype = 'c');
+        select oid from pg_type where oid = any (array(table used)) and typtype = 'd');
+end
+$domains$;
+
+-- The check constraints of those domains.
+create or replace function synapsedb.domain_checks(relation oid) returns oid[]
+language plpgsql stable set search_path = pg_catalog, pg_temp as $checks$
+declare
+    domains constant oid[] := synapsedb.column_domains(relation);
+begin
+    if domains = '{}' then
+        return domains;
+    end if;
+    return array(select oid from pg_constraint where contypid = any (domains) and contype = 'c');
 end
 $checks$;
 
+-- Whether one of those domains is NOT NULL. Any role can store a null in it nevertheless, for example from an outer join,
+-- so skipping that constraint needs no privilege on the domain.
+create or replace function synapsedb.has_not_null_domain(relation oid) returns boolean
+language plpgsql stable set search_path = pg_catalog, pg_temp as $has$
+declare
+    domains constant oid[] := synapsedb.column_domains(relation);
+begin
+    if domains = '{}' then
+        return false;
+    end if;
+    return exists (select from pg_type where oid = any (domains) and typnotnull)
+        or exists (select from synapsedb.skipped_check where domain = any (domains) and was_not_null);
+end
+$has$;
+
 -- The checks of a table that are not immutable. An update does not check an unchanged value of a domain, so a domain's check
--- also counts if it is NOT VALID or calls a function that can be replaced. The code of the table's owner runs while checks are
--- skipped, so only checks count that this role could drop.
+-- also counts if it is NOT VALID or calls a function that can be replaced. The same holds if it may reject a null. The code
+-- of the table's owner runs while checks are skipped, so only checks count that this role could drop or that equal NOT NULL.
 create or replace function synapsedb.skippable_checks(relation oid) returns oid[]
 language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
 set plan_cache_mode = force_generic_plan as $checks$
@@ -45,11 +76,13 @@ begin
         select k.oid from pg_constraint k
         where k.oid = any (checks)
             and (k.contypid = 0 or pg_has_role((select relowner from pg_class where oid = relation),
-                (select typowner from pg_type where oid = k.contypid), 'usage'))
+                (select typowner from pg_type where oid = k.contypid), 'usage')
+                or k.conbin::text ~ '^[{]NULLTEST :arg [{]COERCETODOMAINVALUE [^}]*[}] :nulltesttype 1 :argisrow false')
             and (k.contypid <> 0 and not k.convalidated or k.conbin::text ~ '[{](SQLVALUEFUNCTION|COERCEVIAIO|JSONEXPR) '
+                or k.contypid <> 0 and k.conbin::text ~ '[{]((NULL|BOOLEAN)TEST|(COALESCE|CASE|DISTINCT|MINMAX)EXPR) '
                 or exists (
                     select from regexp_matches(k.conbin::text, ':(?:op)?funcid ([0-9]+)', 'g') called
-                    where (select p.provolatile <> 'i' or k.contypid <> 0 and p.oid >= 16384
+                    where (select p.provolatile <> 'i' or k.contypid <> 0 and (p.oid >= 16384 or not p.proisstrict)
                         from pg_proc p where p.oid = called[1]::oid)))
         order by k.oid);
 end
@@ -58,7 +91,7 @@ $checks$;
 create or replace function synapsedb.has_skippable_checks(relation oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $has$
 begin
-    return synapsedb.skippable_checks(relation) <> '{}'
+    return synapsedb.skippable_checks(relation) <> '{}' or synapsedb.has_not_null_domain(relation)
         or exists (select from synapsedb.skipped_check s where s.relation = has_skippable_checks.relation);
 end
 $has$;
@@ -72,6 +105,12 @@ declare
 begin
     if exists (select from synapsedb.skipped_check where relation = target) then
         return;
+    end if;
+    if synapsedb.has_not_null_domain(target) then
+        -- A domain caches the constraints of its base domain, so all domains are updated.
+        insert into synapsedb.skipped_check (domain, relation, was_not_null) select oid, target, typnotnull from pg_type
+            where oid = any (synapsedb.column_domains(target)) order by oid for no key update;
+        perform synapsedb.override_domain(domain, false) from synapsedb.skipped_check where relation = target;
     end if;
     foreach skipped in array synapsedb.skippable_checks(target) loop
         -- Tables can share a domain.
@@ -96,11 +135,14 @@ begin
     if exists (select from synapsedb.skipped_check) then
         perform synapsedb.put_check_expression(id, expression) from synapsedb.skipped_check where expression is not null;
         perform synapsedb.override_columns(relation, array[id::integer], identity => 'a')
-            from synapsedb.skipped_check where expression is null;
+            from synapsedb.skipped_check where expression is null and domain is null;
+        perform synapsedb.override_domain(domain, bool_or(was_not_null))
+            from synapsedb.skipped_check where domain is not null group by domain;
         delete from synapsedb.skipped_check;
     end if;
 end
 $restore$;
 
-revoke all on function synapsedb.domain_checks(oid), synapsedb.skippable_checks(oid),
+revoke all on function synapsedb.column_domains(oid), synapsedb.has_not_null_domain(oid),
+    synapsedb.domain_checks(oid), synapsedb.skippable_checks(oid),
     synapsedb.has_skippable_checks(oid), synapsedb.skip_checks(oid), synapsedb.restore_checks() from public;

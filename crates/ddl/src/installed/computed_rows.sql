@@ -117,7 +117,7 @@ create or replace function synapsedb.move_rows(relation regclass, statement text
 language plpgsql set search_path = pg_catalog, pg_temp as $move$
 declare
     saved record;
-    checks_domains constant boolean := synapsedb.domain_checks(relation) <> '{}';
+    checks_domains constant boolean := synapsedb.column_domains(relation) <> '{}';
     generated constant smallint[] := array(select attnum from pg_attribute where attrelid = relation and attgenerated = 's');
     unvalidated constant smallint[] :=
         array(select conkey[1] from pg_constraint where conrelid = relation and contype = 'n' and not convalidated);

@@ -24,6 +24,15 @@ begin
     perform synapsedb.restore_checks();
     assert fails('update item set id = 101', '428C9') and fails('update item set n = 1', '23514');
 
+    create domain mandatory as int not null;
+    create domain derived as mandatory;
+    create table joined (n derived);
+    assert fails('insert into joined values (null)', '23502');
+    perform synapsedb.skip_checks('joined'::regclass);
+    insert into joined values (null);
+    perform synapsedb.restore_checks();
+    assert fails('insert into joined values (null)', '23502');
+
     perform synapsedb.set_sequence_options('item_id_seq'::regclass, 1, 7);
     assert abs(nextval('item_id_seq') - nextval('item_id_seq')) = 7;
 

@@ -51,6 +51,14 @@ begin
 end
 $override$;
 
+-- The same for a domain. ALTER DOMAIN would scan all its columns, and reject the nulls that an outer join has stored.
+create or replace function synapsedb.override_domain(domain oid, is_not_null boolean) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $override$
+begin
+    update pg_type set typnotnull = is_not_null where oid = domain;
+end
+$override$;
+
 -- Replaces the expression of a check. Dropping and adding the constraint would lock and scan the table. The update
 -- invalidates cached domains, but not cached tables.
 create or replace function synapsedb.put_check_expression(id oid, expression pg_node_tree) returns void
@@ -120,7 +128,7 @@ $pending$;
 
 revoke all on function synapsedb.invalidate_relations(oid[]), synapsedb.invalidate_table(oid),
     synapsedb.invalidate_plans(name), synapsedb.override_relation(oid, integer, boolean, boolean, boolean, aclitem[]),
-    synapsedb.override_columns(oid, integer[], "char", "char", boolean),
+    synapsedb.override_columns(oid, integer[], "char", "char", boolean), synapsedb.override_domain(oid, boolean),
     synapsedb.put_check_expression(oid, pg_node_tree), synapsedb.swap_view_query(oid, pg_node_tree),
     synapsedb.set_view_writable(regclass, boolean), synapsedb.set_sequence_options(oid, bigint, bigint),
     synapsedb.validation_statement(regclass, name), synapsedb.pending_detach_statement(regclass) from public;
