@@ -19,6 +19,7 @@ mod concurrent_ddl;
 mod configuration;
 mod conflicts;
 mod console;
+mod containment;
 mod convergence;
 mod corruption;
 mod databases;

@@ -1,0 +1,91 @@
+//! Which errors of an apply worker are avoided, quarantined or retried.
+
+use synapsedb_dev::eventually;
+
+use super::{await_rows, roles};
+use crate::NOTICED;
+use crate::bad_input::only_here;
+use crate::orphans::bank::{Bank, deposit};
+
+const QUARANTINED: &str = "select sqlstate, count(*) from synapsedb.quarantine group by 1";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_foreign_server_is_quarantined_and_a_full_disk_is_not() {
+    let bank = Bank::start(3, |_| {}).await;
+    let [a, b, c] = roles(&bank).await;
+    only_here(c, "create extension dblink").await;
+    let refused = format!(
+        "perform public.dblink_connect('host=127.0.0.1 port={} dbname=absent')",
+        c.server().port
+    );
+    // An error of the internal schema counts as the server's own.
+    for (node, function, body) in
+        [(b, "synapsedb.fail", "raise disk_full"), (c, "public.fail", refused.as_str())]
+    {
+        let trigger = format!(
+            "create function {function}() returns trigger language plpgsql security definer
+                set search_path = pg_catalog as $$ begin {body}; return new; end $$;
+            create trigger fail before insert on public.ledger for each row execute function {function}();
+            alter table public.ledger enable replica trigger fail"
+        );
+        only_here(node, &trigger).await;
+    }
+    for id in 1..=30 {
+        bank.endpoint(a).sql(&deposit(id, 1, 1)).await;
+    }
+    let balance = "select balance from accounts where id = 1";
+    await_rows(c.server(), balance, &["130"]).await;
+    assert_eq!(c.rows(QUARANTINED).await, ["08001|30"]);
+
+    let failures = async || b.metric("synapsedb_replication_apply_failures_total", "").await;
+    let before = failures().await;
+    eventually("the transaction is still retried", NOTICED, async || {
+        let count = failures().await;
+        if count >= before + 3.0 { Ok(()) } else { Err(count.to_string()) }
+    })
+    .await;
+    assert_eq!(b.value(balance).await, "100");
+    assert!(b.rows(QUARANTINED).await.is_empty());
+    for node in [b, c] {
+        only_here(node, "drop trigger fail on public.ledger").await;
+    }
+    bank.all_show("select count(*) from ledger", &["30"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn saved_outer_join_with_nulls_in_not_null_domains_causes_no_gap() {
+    let cluster = crate::cluster(2).await;
+    // The tables' owner has no privileges on these two domains.
+    for node in cluster.nodes() {
+        let domains = "create domain public.email as text not null;
+            create domain public.code as int check (value is not null)";
+        only_here(node, domains).await;
+    }
+    for sql in [
+        "create domain office as email; create domain label as text check (coalesce(value, '') <> '');
+         create table contact (id int primary key, e email, c code, o office, l label);
+         insert into contact values (1, 'e', 1, 'o', 'l')",
+        "create table report as select *, array[e], 0 as n from generate_series(1, 40) id left join contact using (id)",
+        "create table keyed (id int primary key, e email, n int); insert into keyed select id, e, n from report",
+        "update report set n = 1; update keyed set n = 2",
+        "delete from report where id > 2; delete from keyed where id > 2",
+        "alter table keyed set unlogged",
+        "alter table keyed set logged",
+        "create materialized view summary as select e from keyed",
+        "refresh materialized view summary",
+        "update keyed set n = n + 1",
+    ] {
+        cluster.write_endpoint().sql(sql).await;
+    }
+    cluster.all_show("select count(*) from keyed where n = 3", &["2"]).await;
+    for node in cluster.nodes() {
+        assert_eq!(node.rows("select reason from synapsedb.quarantine").await, [""; 0]);
+        assert_eq!(
+            node.rows("select r::text from report r order by id").await,
+            ["(1,e,1,o,l,{e},1)", "(2,,,,,{NULL},1)"]
+        );
+        assert_eq!(node.value("select count(*) from summary where e is null").await, "1");
+        assert_eq!(node.server().sqlstate("select null::office").await, "23502");
+        assert_eq!(node.server().sqlstate("select null::code").await, "23514");
+    }
+}
