@@ -8,8 +8,16 @@ create unlogged table if not exists synapsedb.extension_script (
     xid xid8 primary key,
     depth integer not null,
     -- The rows of relation_activity() before the script.
-    activity jsonb not null
+    activity jsonb not null,
+    large_object_writes bigint not null
 );
+
+create or replace function synapsedb.written_tuples(relation regclass) returns bigint language sql volatile
+    return pg_catalog.pg_stat_get_xact_tuples_inserted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
+        + pg_catalog.pg_stat_get_xact_tuples_deleted(relation);
+
+create or replace function synapsedb.written_large_object_tuples() returns bigint language sql volatile
+    return synapsedb.written_tuples('pg_catalog.pg_largeobject') + synapsedb.written_tuples('pg_catalog.pg_largeobject_metadata');
 
 -- What this session has done to each relation. `writes` also grows with a statement that has found no row to change, because it
 -- could find one on another node. A locked relation is listed even if the snapshot does not contain it.
@@ -17,9 +25,8 @@ create or replace function synapsedb.relation_activity()
 returns table (relation oid, is_locked boolean, file oid, width smallint, writes numeric)
 language sql set search_path = pg_catalog, pg_temp set jit = off as $activity$
     select oid, l.oid is not null, pg_relation_filenode(oid), c.relnatts,
-        pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)
-            + case when l.is_target then 1 + pg_stat_get_xact_numscans(oid)
-                + (select coalesce(sum(pg_stat_get_xact_numscans(indexrelid)), 0) from pg_index where indrelid = l.oid) else 0 end
+        synapsedb.written_tuples(oid) + case when l.is_target then 1 + pg_stat_get_xact_numscans(oid)
+            + (select coalesce(sum(pg_stat_get_xact_numscans(indexrelid)), 0) from pg_index where indrelid = l.oid) else 0 end
     from pg_class c full join (
         select relation as oid, bool_or(mode = 'RowExclusiveLock') as is_target from pg_locks
         where pid = pg_backend_pid() and locktype = 'relation' and mode in ('RowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
@@ -84,7 +91,8 @@ begin
     if not found then
         perform set_config('track_counts', 'on', true);
         insert into synapsedb.extension_script
-            select pg_current_xact_id(), 1, coalesce(jsonb_agg(a), '[]') from synapsedb.relation_activity() a;
+            select pg_current_xact_id(), 1, coalesce(jsonb_agg(a), '[]'), synapsedb.written_large_object_tuples()
+            from synapsedb.relation_activity() a;
         perform synapsedb.control_stream('pause');
     end if;
 end
@@ -104,6 +112,10 @@ begin
         raise exception 'cannot replicate % because its script has changed session_replication_role', tg_tag
             using errcode = 'feature_not_supported', detail = 'The statement was rolled back.',
                 hint = 'Run the statement at an endpoint.';
+    elsif synapsedb.written_large_object_tuples() <> script.large_object_writes and synapsedb.replicates_large_objects() then
+        raise exception 'cannot replicate % because its script writes to large objects', tg_tag
+            using errcode = 'feature_not_supported', detail = 'The statement was rolled back.',
+                hint = 'Write the large objects outside the script.';
     end if;
     delete from synapsedb.extension_script where xid = script.xid;
     perform synapsedb.control_stream('resume');

@@ -19,7 +19,9 @@ const SCRIPT: &str = "
         if exists (select from pg_event_trigger_ddl_commands() where in_extension) and to_regclass('seed') is null then
             create table seed as select random();
             truncate seed; insert into seed values (random());
-            update rule set keep = keep * 24; alter table rule add unit text; insert into rule values ('all', 1, 'week');
+            update rule set keep = keep * 24; alter table rule add unit text;
+            insert into rule values ('all', 1, 'week');
+            perform lo_create(0) where current_setting('test.large_object', true) = 'on';
             insert into log values (random()); truncate cache; update idle set n = n + 1;
             alter table stamped add at timestamptz default now();
             refresh materialized view drawn; grant select on seed to public;
@@ -54,6 +56,8 @@ async fn extension_script_takes_effect_once_beside_writers() {
     let (node, server) = (cluster.node(1), admin(cluster.node(1)));
     let stale = format!("begin isolation level repeatable read; {UPDATE}");
     assert_eq!(server.sqlstate(&stale).await, "0A000");
+    let large_object = format!("set local test.large_object = on; {UPDATE}");
+    assert_eq!(server.sqlstate(&large_object).await, "0A000");
     server
         .sql(&format!(
             "begin; savepoint s; {UPDATE}; rollback to s; insert into untouched values (1); commit"
@@ -107,7 +111,8 @@ async fn import_is_replicated_to_a_node_that_cannot_use_the_foreign_server() {
         create table source."It'em" (id int primary key, "a b" varchar(9) collate "C" default 'it''s', m mood[],
             twice int generated always as (id * 2) stored);
         create table source.empty (); create table source.omitted ();
-        create server "Far" foreign data wrapper postgres_fdw options (host '127.0.0.1', port '{port}', dbname 'synapsedb');
+        create server "Far" foreign data wrapper postgres_fdw
+            options (host '127.0.0.1', port '{port}', dbname 'synapsedb');
         create user mapping for public server "Far" options (user '{user}', password '{password}')"#
     );
     server.sql(&objects).await;
@@ -117,8 +122,8 @@ async fn import_is_replicated_to_a_node_that_cannot_use_the_foreign_server() {
         options (import_default 'true')"#;
     server.sql(import).await;
     cluster.all_show("select count(*) from pg_foreign_table", &["2"]).await;
-    let definitions = "select ftoptions, attname, format_type(atttypid, atttypmod), attcollation, attnotnull, attgenerated,
-            attfdwoptions, pg_get_expr(adbin, adrelid)
+    let definitions = "select ftoptions, attname, format_type(atttypid, atttypmod), attcollation,
+            attnotnull, attgenerated, attfdwoptions, pg_get_expr(adbin, adrelid)
         from pg_foreign_table join pg_attribute on attrelid = ftrelid
         left join pg_attrdef on (adrelid, adnum) = (attrelid, attnum) order by 1, attnum";
     cluster.all_show_as(1, definitions).await;
