@@ -1,8 +1,8 @@
 //! Suspect nodes. A node is *suspect* in a database if verification has found a table corrupt there, or different from
 //! the copies of a majority that includes the primary.
 //!
-//! Replicas apply one stream with the same code, and can agree on wrong rows. A majority therefore decides where clients
-//! are routed, and never which rows are correct.
+//! Replicas apply one stream with the same code, and can agree on wrong rows. A majority therefore decides where
+//! clients are routed, and never which rows are correct.
 
 use std::collections::BTreeMap;
 

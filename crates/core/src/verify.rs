@@ -178,8 +178,8 @@ impl Disagreement {
     }
 }
 
-/// The suspended database to verify next: the one that is the most overdue in proportion to its interval. Each candidate
-/// has the milliseconds since its last pass, and whether it is urgent because clients read it or a node is suspect in it.
+/// The suspended database to verify next: the most overdue in proportion to its interval. Each candidate has the
+/// milliseconds since its last pass, and whether it is urgent because clients read it or a node is suspect in it.
 pub fn next_suspended(
     candidates: &[(DatabaseId, u64, bool)],
     interval_ms: u64,

@@ -158,8 +158,7 @@ async fn repair(comparisons: &Comparisons, gap: &TableGap) -> Result<()> {
     let (version, entries) = (name_version(node, gap).await?, entries(node, gap).await?);
     // Otherwise the table would count as dropped, and its gap as closed.
     ensure!(entries.contains_key(&gap.last_id), "the table was renamed");
-    let quarantined: Vec<_> =
-        entries.iter().filter_map(|(id, is_quarantined)| is_quarantined.then_some(*id)).collect();
+    let quarantined: Vec<_> = entries.iter().filter(|(_, kind)| *kind != "retried").collect();
     match reconcile::run(comparisons, gap).await? {
         Reconciled::Equal => {}
         Reconciled::Unconfirmed => bail!("the rows could not be confirmed to be equal"),
@@ -173,7 +172,12 @@ async fn repair(comparisons: &Comparisons, gap: &TableGap) -> Result<()> {
         ),
         Reconciled::Different => {
             // Unlike a copied row, a retried change is written with the settings of its transaction.
-            for id in quarantined {
+            for (&id, kind) in quarantined {
+                // A retry would also remove the rows that were inserted later.
+                ensure!(
+                    kind != "truncate",
+                    "a TRUNCATE is quarantined; see `synapsedb verify --repair`"
+                );
                 if let RetryOutcome::Refused(reason) =
                     quarantine::retry(&comparisons.recent, id).await?
                 {
@@ -198,8 +202,8 @@ async fn name_version(node: &ThisNode, gap: &TableGap) -> Result<Option<String>>
     Ok(node.shared_sql().await?.query_opt(sql, &[&schema, &name]).await?.map(|row| row.get(0)))
 }
 
-/// The IDs that a repair supersedes, and whether each is a quarantined change.
-async fn entries(node: &ThisNode, gap: &TableGap) -> Result<BTreeMap<i64, bool>> {
+/// The IDs that a repair supersedes, with the kind of each.
+async fn entries(node: &ThisNode, gap: &TableGap) -> Result<BTreeMap<i64, String>> {
     let (schema, name) = gap.table.clone().unzip();
     let rows = node
         .shared_sql()

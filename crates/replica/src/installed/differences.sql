@@ -32,7 +32,7 @@ call synapsedb.ensure_view('synapsedb.differing_table', $differing$
     from synapsedb.table_difference
     join pg_catalog.pg_class c on c.oid = relation and c.relpersistence = 'p' and c.relispopulated
     join pg_catalog.pg_namespace n on n.oid = c.relnamespace
-    where relation not in (select synapsedb.excluded_relations())
+    where kind = 'corrupt' or relation not in (select synapsedb.excluded_relations())
 $differing$);
 grant select on synapsedb.differing_table to pg_database_owner;
 

@@ -16,7 +16,7 @@ use super::protocol::{
     FetchedRow, Key, Participants, Range, Request, RequestError, SetOutcome, SetRow,
     TableDefinition, TableKind, TableName,
 };
-use super::quarantined_rows::{NamedValues, QuarantinedRows};
+use super::quarantined_rows::{NamedValues, Permission, QuarantinedRows};
 use super::{Job, findings, job};
 
 /// The number of parts into which a differing range is split.
@@ -411,7 +411,7 @@ impl Comparison<'_> {
             return Ok(self.from.is_some());
         };
         let TableDefinition { key, columns, .. } = self.definition;
-        let is_quarantined = |values: &[Option<String>]| {
+        let permission_for = |values: &[Option<String>]| {
             let mut row = NamedValues::new();
             for (column, text) in key.iter().zip(&suspect.key) {
                 row.insert(&column.name, Some(text.as_bytes()));
@@ -419,23 +419,36 @@ impl Comparison<'_> {
             for (column, text) in columns.iter().zip(values) {
                 row.insert(&column.name, text.as_deref().map(str::as_bytes));
             }
-            quarantined.contains(&row)
+            quarantined.permission(&row)
         };
-        if !quarantined.needs_values(self.definition) {
-            return Ok(is_quarantined(&[]));
+        let exists_on = |node: NodeId| {
+            suspect.looks.last().is_some_and(|sample| matches!(sample.get(&node), Some(Some(_))))
+        };
+        let (here, mut permission) = (self.participants.here(), permission_for(&[]));
+        if quarantined.has_retried_truncate && !exists_on(here) {
+            return Ok(true);
         }
-        for node in [self.participants.here(), source] {
-            match self.fetch(node, std::slice::from_ref(suspect)).await {
-                Ok(rows) if rows.iter().flatten().any(|row| is_quarantined(&row.values)) => {
-                    return Ok(true);
-                }
-                Ok(_) => {}
-                // The row may be too large for a call, in which case only a retry can apply its change.
-                Err(RequestError::Failed(_)) => self.has_failed_repair = true,
-                Err(error) => return Err(error),
+        for node in [here, source] {
+            if !exists_on(node) || !quarantined.needs_values(self.definition) {
+                continue;
             }
+            let row = match self.fetch(node, std::slice::from_ref(suspect)).await {
+                // The row may be too large for a call, in which case only a retry can apply its change.
+                Err(RequestError::Failed(_)) => {
+                    self.has_failed_repair = true;
+                    None
+                }
+                rows => rows?.pop().flatten(),
+            };
+            let Some(row) = row else { continue };
+            if node == here && quarantined.is_truncated(row.commit_time.as_deref()) {
+                return Ok(true);
+            }
+            permission = permission.max(permission_for(&row.values));
         }
-        Ok(false)
+        let may_be_last_copy = permission == Some(Permission::Write) && !exists_on(source);
+        self.has_failed_repair |= may_be_last_copy;
+        Ok(permission.is_some() && !may_be_last_copy)
     }
 
     fn add_undecided(&mut self, settled: &SuspectVerdicts) {

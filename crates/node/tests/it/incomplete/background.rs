@@ -174,6 +174,13 @@ async fn corrupt_replica_is_avoided_and_a_corrupt_primary_yields_but_a_raised_er
     await_rows(a, DIFFERENCES, &["accounts|corrupt"]).await;
     assert_eq!(bank.fail_over(a, c).await.number(), c.number());
     assert_eq!(bank.endpoint(c).rows(BOOKS).await, ["100 100 100 100", ""]);
+    c.sql("select synapsedb.set_verification('accounts', false)").await;
+    await_rows(
+        a,
+        "select kind from synapsedb.differing_table, synapsedb.verify_exclusion",
+        &["corrupt"],
+    )
+    .await;
     bank.command(&["node", "reseed", &b.number().to_string(), "--yes"]);
     await_suspect(c, &[a]).await;
     assert_eq!(b.rows(BOOKS).await, ["100 100 100 100", ""]);

@@ -47,6 +47,20 @@ async fn rows_that_the_primary_has_lost_survive_the_repair_of_a_replica() {
     only_here(c, ACCEPT).await;
     await_incomplete(a, &[]).await;
     assert_eq!(c.rows("select amount from ledger where id = 11").await, ["60"]);
+
+    // The only complete node loses a quarantined row.
+    for node in [b, c] {
+        only_here(node, REJECT).await;
+    }
+    bank.endpoint(a).sql("update ledger set amount = 80 where id = 12").await;
+    await_incomplete(a, &[b, c]).await;
+    spoil(a, "delete from ledger where id = 12").await;
+    for node in [b, c] {
+        only_here(node, ACCEPT).await;
+    }
+    for node in [b, c] {
+        await_rows(node, "select amount from ledger where id = 12", &["80"]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,6 +109,27 @@ async fn keyless_rows_are_repaired_after_updates_that_found_no_row() {
     await_rows(b, "select sum(n), sum(added) from log", &["63|22"]).await;
     await_incomplete(a, &[]).await;
     bank.assert_equal_rows().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quarantined_truncate_and_a_renamed_keyless_column_are_repaired() {
+    let bank = start().await;
+    let ([a, b, _], endpoint) = (roles(&bank).await, bank.endpoint(bank.node(1)));
+    only_here(b, "alter table keyless add constraint small check (n < 50)").await;
+    for sql in [
+        "create function deny() returns trigger language plpgsql as 'begin raise check_violation; end';
+        create trigger deny before truncate on ledger execute function deny();
+        alter table ledger enable replica trigger deny",
+        "truncate ledger",
+        "insert into ledger values (1, 2, 2), (30, 2, 2); insert into keyless values (60, 'new')",
+        "alter table keyless rename note to remark",
+    ] {
+        endpoint.sql(sql).await;
+    }
+    await_rows(b, "select count(remark) from keyless", &["4"]).await;
+    only_here(b, "alter table keyless drop constraint small").await;
+    bank.assert_rows(COUNT, &["2"]).await;
+    await_incomplete(a, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
