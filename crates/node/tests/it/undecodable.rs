@@ -59,6 +59,7 @@ async fn retries_fail_only_their_own_commits_and_every_node_stays_in_service() {
     cluster.command(&["repl", "skip", "--all", "--node", "1", "--yes"]);
     endpoint.sql("drop table bad").await;
     cluster.all_show(REPORTED, &[]).await;
+    an_additional_database_gets_past_the_transaction(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,21 +78,39 @@ async fn every_other_change_of_the_transaction_is_replicated() {
     assert_eq!(cluster.node(2).rows("select id from bad order by id").await, ["1", "3"]);
     assert_eq!(origin.rows(REPORTED).await, ["bad|2"]);
     cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
+    replicas_are_incomplete_if_later_ddl_misdirects_rows(&cluster).await;
+}
 
-    // Rows that precede a rewrite cannot be attributed to their table.
-    origin
-        .sql(&format!(
-            "{}; insert into rewritten values (3); alter table rewritten alter a type int",
-            write(7)
-        ))
-        .await;
-    cluster.all_show(LEDGER, &["7"]).await;
-    assert_eq!(
-        origin
-            .value("select count(*) from synapsedb.quarantine where table_name = 'rewritten'")
-            .await,
-        "1"
+async fn replicas_are_incomplete_if_later_ddl_misdirects_rows(cluster: &Cluster) {
+    let migration = "insert into bad values (7, '1'); alter table bad rename to without_gap;
+        insert into rewritten values (3); alter table rewritten alter a type int;
+        create table copied (a int primary key); insert into copied table created;
+        drop table created; alter table copied rename to created;
+        insert into wide (id, m) values (7, 'calm');
+        alter type mood rename value 'cross' to 'angry'; alter type mood rename value 'calm' to 'cross'";
+    assert_eq!(cluster.write_endpoint().sqlstate(migration).await, "08007");
+    let (gaps, tables) = (
+        "select distinct table_name from synapsedb.gap order by 1",
+        ["created", "rewritten", "wide"],
     );
+    for replica in &cluster.nodes()[1..] {
+        eventually("the gaps are recorded", NOTICED, async || replica.shows(gaps, &tables).await)
+            .await;
+    }
+    cluster.command(&["repl", "skip", "--all", "--node", "1", "--yes"]);
+    for table in tables {
+        cluster.command(&["verify", table, "--repair", "--from", "1", "--yes"]);
+    }
+    cluster.all_show(gaps, &[]).await;
+    cluster.all_show("select a, m from created, wide where id = 7", &["1|cross"]).await;
+
+    // The gap of a table that only seems to be rewritten closes automatically.
+    let migration =
+        "create table staged as select 1; drop table staged; grant select on rewritten to public;
+        insert into without_gap values (8, '1'); insert into ledger values (8)";
+    assert_eq!(cluster.write_endpoint().sqlstate(migration).await, "08007");
+    cluster.all_show(LEDGER, &["8"]).await;
+    cluster.all_show(gaps, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,17 +158,14 @@ async fn interrupted_decoding_resumes_without_loss_or_duplicates() {
     cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_additional_database_gets_past_the_transaction() {
-    let cluster = binary().cluster(3).await;
-    failover::make_primary(&cluster, 1).await;
-    databases::create_shop(&cluster).await;
+async fn an_additional_database_gets_past_the_transaction(cluster: &Cluster) {
+    databases::create_shop(cluster).await;
     cluster.node(1).agent_server().in_database("shop").sql(script(0)).await;
     let endpoint = cluster.write_endpoint().in_database("shop");
     assert_eq!(endpoint.sqlstate(&write(1)).await, "08007");
     // Nothing is missing here, so the commit is acknowledged.
     endpoint.sql(&format!("{}; drop table bad", write(2))).await;
-    databases::all_show(&cluster, "shop", LEDGER, &["1", "2"]).await;
+    databases::all_show(cluster, "shop", LEDGER, &["1", "2"]).await;
 }
 
 /// PostgreSQL 18.6 gives a catalog row the command ID of the rolled-back row whose location it reuses; 15.20 does not.

@@ -3,7 +3,7 @@ create type unprintable;
 create function unprintable_in(cstring) returns unprintable language internal strict as 'int4in';
 create function unprintable_out(unprintable) returns cstring language internal strict as 'trigger_out';
 create type unprintable (input = unprintable_in, output = unprintable_out, like = int4);
-set role synapsedb;
+set role synapsedb; set search_path = public;
 create table bad (id int primary key, v unprintable);
 create table ledger (id int primary key);
 -- tables
@@ -40,6 +40,6 @@ truncate emptied;
 insert into emptied values (2);
 alter table rewritten alter a type bigint;
 insert into rewritten values (2);
-set local role synapsedb;
+set local role synapsedb; set local search_path = public;
 create table created (a int primary key);
 insert into created values (1);

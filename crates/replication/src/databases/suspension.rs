@@ -123,11 +123,10 @@ pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> 
     let (slot, mut spool) = (manager.slot(entry.id), manager.own_spool(entry.id)?);
     let (tail, end) = (spool.tail(), manager.scan_wal().await?);
     client.query(ADVANCE, &[&slot, &tail.end_lsn.to_string()]).await?;
-    if !client
-        .query_one(include_str!("sql/has_changes.sql"), &[&slot, &end.to_string()])
-        .await?
-        .get::<_, bool>(0)
-    {
+    // A transaction that the server cannot decode is left to the publisher, like any other change.
+    let changes =
+        client.query_one(include_str!("sql/has_changes.sql"), &[&slot, &end.to_string()]).await;
+    if changes.is_ok_and(|row| !row.get::<_, bool>(0)) {
         spool.checkpoint(end, &tail.vector)?;
         spool.sync().await?;
         client.query(ADVANCE, &[&slot, &end.to_string()]).await?;

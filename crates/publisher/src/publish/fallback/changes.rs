@@ -87,9 +87,12 @@ impl<'a> ChangeDecoder<'a> {
             let rewritten = client.query(sql, &[&commit.header.xid, &time]).await?;
             for row in rewritten {
                 if let Some(table) = Table::load(client, row.get(0), transaction).await? {
-                    self.omissions.add_altered(&Arc::new(table));
+                    self.omissions.add_gap(&Arc::new(table));
                 }
             }
+        }
+        for message in self.omissions.gap_messages() {
+            self.stage(&message)?;
         }
         Ok(self.omissions)
     }
@@ -166,7 +169,7 @@ impl<'a> ChangeDecoder<'a> {
         } else if let Some(row) = StoredRow::new(table, width, change, &ToastValues::default()) {
             self.omissions.add_row(self.client, &row, PrintError::too_large()).await?;
         } else {
-            self.omissions.add_altered(table);
+            self.omissions.add_gap(table);
         }
         Ok(())
     }
@@ -247,7 +250,9 @@ impl<'a> ChangeDecoder<'a> {
         Ok(())
     }
 
+    /// Precedes every change that is staged.
     fn describe(&mut self, table: &Table, width: usize) -> Result<()> {
+        self.omissions.add_published(table);
         if self.described.insert(table.oid, width) == Some(width) {
             return Ok(());
         }

@@ -24,6 +24,7 @@ struct Omission {
     keys: Vec<String>,
     first_error: Option<PrintError>,
     is_altered: bool,
+    is_gap: bool,
 }
 
 impl Omissions {
@@ -53,6 +54,25 @@ impl Omissions {
     /// Records that the table's current definition may not describe its changes.
     pub(super) fn add_altered(&mut self, table: &Arc<Table>) {
         self.of(table).is_altered = true;
+    }
+
+    /// Records that the peers may lack readable rows of the table, and could not detect that.
+    pub(super) fn add_gap(&mut self, table: &Arc<Table>) {
+        self.add_altered(table);
+        self.of(table).is_gap = true;
+    }
+
+    /// Records that a change is published under the table's current names. Omitted rows cannot be misapplied.
+    pub(super) fn add_published(&mut self, table: &Table) {
+        if let Some((_, omission)) = self.0.get_mut(&table.oid) {
+            omission.is_gap |= omission.is_altered && table.is_renamed;
+        }
+    }
+
+    /// The messages that notify the peers of their gaps.
+    pub(super) fn gap_messages(&self) -> Vec<Vec<u8>> {
+        let gaps = self.0.values().filter(|(_, omission)| omission.is_gap);
+        gaps.flat_map(|(table, _)| table.gap_messages()).collect()
     }
 
     /// Commits one entry per table. This precedes the publication, and can be repeated after a crash.
@@ -101,7 +121,7 @@ impl Omission {
             );
         }
         sentences
-            .push("Run `synapsedb repl skip` for this entry, then `synapsedb verify`".to_owned());
+            .push("Run `synapsedb repl skip` for this entry, then `synapsedb verify --repair` from this node".to_owned());
         sentences.join(". ")
     }
 }

@@ -18,8 +18,10 @@ pub(super) struct Table {
     pub(super) schema: String,
     pub(super) name: String,
     replica_identity: i8,
-    /// Whether a later transaction may have changed the definition.
+    /// Whether a later transaction or the rename of a schema or enum value may have changed the definition.
     pub(super) is_altered_since: bool,
+    /// Whether the peers may apply its rows to another table, column or enum value without noticing.
+    pub(super) is_renamed: bool,
     /// All attributes, including those that are not published.
     pub(super) layout: Vec<Storage>,
     attributes: Vec<Attribute>,
@@ -47,12 +49,17 @@ impl Table {
         let found =
             client.query_again(sql, &[&oid, &commit.header.xid, &time, &commit.xids]).await?;
         let Some(row) = found.first() else { return Ok(None) };
+        let sql = include_str!("sql/renamed.sql");
+        let renamed =
+            client.query_one_again(sql, &[&oid, &commit.header.xid, &time, &commit.xids]).await?;
+        let has_renamed_dependency: bool = renamed.get(1);
         let mut table = Self {
             oid,
             schema: row.get(0),
             name: row.get(1),
             replica_identity: row.get(2),
-            is_altered_since: row.get(3),
+            is_altered_since: row.get::<_, bool>(3) || has_renamed_dependency,
+            is_renamed: renamed.get::<_, bool>(0) || has_renamed_dependency,
             layout: Vec::new(),
             attributes: Vec::new(),
         };
@@ -92,12 +99,28 @@ impl Table {
 
     /// The pgoutput message that describes the first `width` attributes.
     pub(super) fn relation_message(&self, width: usize) -> Vec<u8> {
+        let columns: Vec<&Column> =
+            self.published(width).iter().map(|attribute| &attribute.column).collect();
+        self.describe(&columns)
+    }
+
+    /// A description and an insert that no peer can apply. A peer of any release quarantines the insert, and has a gap
+    /// until it finds the table equal to this node's.
+    pub(super) fn gap_messages(&self) -> [Vec<u8>; 2] {
+        const TEXT_OID: u32 = 25;
+        let name = "rows of an undecodable transaction may be missing".to_owned();
+        let column = Column { name, in_key: true, type_oid: TEXT_OID, type_modifier: -1 };
+        let insert = [&b"I"[..], &self.oid.to_be_bytes()[..], &b"N\0\x01t\0\0\0\0"[..]].concat();
+        [self.describe(&[&column]), insert]
+    }
+
+    fn describe(&self, columns: &[&Column]) -> Vec<u8> {
         let mut message = vec![b'R'];
         message.put_u32(self.oid);
         message.put_slice(format!("{}\0{}\0", self.schema, self.name).as_bytes());
         message.put_i8(self.replica_identity);
-        message.put_u16(self.published(width).len() as u16);
-        for Attribute { column, .. } in self.published(width) {
+        message.put_u16(columns.len() as u16);
+        for column in columns {
             message.put_u8(column.in_key.into());
             message.put_slice(column.name.as_bytes());
             message.put_u8(0);
