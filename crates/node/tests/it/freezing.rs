@@ -19,6 +19,7 @@ const EPOCH: &str = "select txid_current() >> 32";
 #[tokio::test(flavor = "multi_thread")]
 async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
     let cluster = near_wraparound().await;
+    cluster.write_endpoint().sql("create database closed").await;
     for database in DATABASES {
         if database != "synapsedb" {
             cluster.write_endpoint().sql(&format!("create database {database}")).await;
@@ -27,6 +28,7 @@ async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
         insert_on_all_nodes(&cluster, database, 0).await;
     }
     for node in cluster.nodes() {
+        await_state(node, "closed", "suspended").await;
         await_state(node, "suspended", "suspended").await;
         await_state(node, "unrecorded", "suspended").await;
         assert_eq!(node.value(EPOCH).await, "0");
@@ -35,6 +37,7 @@ async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
     cluster.command(&["backup", "now", "--node", "1"]);
     let superuser = cluster.node(1).agent_server();
     superuser.sql("select pg_create_logical_replication_slot('stale', 'pgoutput')").await;
+    superuser.sql("alter database closed allow_connections false").await;
 
     let rows = write_across_wraparound(&cluster).await;
     for node in cluster.nodes() {
@@ -74,6 +77,12 @@ async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_joined_node_does_not_repeat_its_transactions() {
     let Some(mut cluster) = cluster_on_18(1, |_| {}).await else { return };
+    // New nodes take their binaries from the layout.
+    let path = cluster.data().join("cluster.json");
+    let mut layout: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    layout["bin_dir"] = serde_json::json!(postgresql_18());
+    std::fs::write(&path, layout.to_string()).unwrap();
     cluster.node(1).sql(CREATE).await;
     for (source, rows) in [(1, 0), (2, 2)] {
         cluster.join(Some(source));
@@ -172,7 +181,7 @@ async fn freeze_and_restart(node: &Node) {
     })
     .await;
     session.rows(&allow(false)).await.unwrap();
-    let forget = "delete from synapsedb.verified_progress using synapsedb.database
+    let forget = "update synapsedb.verified_progress set origin = 'dropped' from synapsedb.database
         where name = 'unrecorded' and origin like '%d' || id";
     session.rows(forget).await.unwrap();
     node.start();

@@ -1,5 +1,5 @@
 //! Resets `ALLOW_CONNECTIONS false` when it stalls other databases. The setting also locks out the agent, which then
-//! can neither receive nor apply the transactions that a new primary or a commit waits for.
+//! can neither receive nor apply the transactions that a new primary or a commit waits for, nor advance the slot.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,8 @@ pub(super) fn serve(manager: &Arc<Manager>) {
     );
 }
 
-/// Reopens the database of a stalled commit, and those whose check for orphans keeps this node from serving clients.
-/// Never returns.
+/// Reopens the database of a stalled commit, those whose check for orphans keeps this node from serving clients, and
+/// those whose slots prevent freezing. Never returns.
 pub(super) async fn run(manager: &Manager) {
     let oldest = || manager.node().scope.server.ledger.lock().oldest_pending();
     loop {
@@ -43,7 +43,8 @@ pub(super) async fn run(manager: &Manager) {
         }
         let is_unchecked =
             |id| manager.is_locked_out(id) && manager.may_have_orphans(&manager.entry(id));
-        reopen_here(manager, is_unchecked).await;
+        let prevents_freezing = |id| survey.get(id).is_some_and(|found| found.prevents_freezing);
+        reopen_here(manager, |id| is_unchecked(id) || prevents_freezing(id)).await;
     }
 }
 
@@ -71,13 +72,13 @@ async fn reopen_here(manager: &Manager, is_needed: impl Fn(DatabaseId) -> bool) 
     }
 }
 
-/// A database that is needed gets resumed, but an interrupted slot replacement must finish first.
+/// A database that is needed gets resumed, but a slot replacement needs no instance.
 /// A held database is being dropped, renamed or copied, and a new session would make that statement fail.
 fn may_block(manager: &Manager, found: &Observed) -> bool {
     let Some(id) = found.local.id else { return false };
     found.refuses_connections
         && found.is_replicated()
-        && (manager.is_active(id) || found.has_next_slot)
+        && (manager.is_active(id) || found.has_next_slot || found.prevents_freezing)
         && manager.entry(id).state.lock().holds.is_empty()
 }
 
@@ -88,8 +89,12 @@ async fn reopen(manager: &Manager, found: &Observed) -> Result<()> {
     if let Some(row) = client.query_opt(include_str!("sql/reopen.sql"), &[&found.oid]).await? {
         let statement: String = row.get(0);
         client.batch_execute(&statement).await?;
+        let reason = match found.prevents_freezing {
+            true => "its replication slot prevents freezing in all databases",
+            false => "the cluster is waiting for its replication",
+        };
         tracing::warn!(
-            "set ALLOW_CONNECTIONS true for database \"{}\" because the cluster is waiting for its replication; \
+            "set ALLOW_CONNECTIONS true for database \"{}\" because {reason}; \
              use REVOKE CONNECT to keep clients out",
             found.name()
         );

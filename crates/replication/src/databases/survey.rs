@@ -27,6 +27,8 @@ pub(super) struct Observed {
     pub(super) has_next_slot: bool,
     /// Whether its slot retains much older transaction IDs than the slot of the main database.
     pub(super) delays_freezing: bool,
+    /// Whether the difference is so large that an anti-wraparound vacuum will soon be ineffective.
+    pub(super) prevents_freezing: bool,
     pub(super) is_written: bool,
     /// Present if its owner, privileges, settings or comment may have changed.
     pub(super) new_version: Option<String>,
@@ -83,6 +85,7 @@ impl Survey {
                 confirmed: None,
                 has_next_slot: false,
                 delays_freezing: false,
+                prevents_freezing: false,
                 is_written: false,
                 new_version: None,
                 applied: VersionVector::new(),
@@ -104,6 +107,7 @@ impl Survey {
             found.confirmed =
                 row.get::<_, Option<&str>>("confirmed").map(str::parse).transpose()?;
             found.delays_freezing = row.get("delays_freezing");
+            found.prevents_freezing = row.get("prevents_freezing");
             (found.has_next_slot, found.is_written, found.new_version) =
                 (row.get("has_next_slot"), row.get("is_written"), row.get("version"));
         }

@@ -4,8 +4,8 @@
 with slot as materialized (select * from pg_catalog.pg_replication_slots where wal_status <> 'lost')
 select r.oid, s.confirmed_flush_lsn::text as confirmed,
     $1 || '_d' || r.id || '_next' in (select slot_name from slot) as has_next_slot,
-    (pg_catalog.age(s.catalog_xmin) - (select pg_catalog.age(catalog_xmin) from slot where slot_name = $1)
-        > pg_catalog.current_setting('autovacuum_freeze_max_age')::int / 10) is true as delays_freezing,
+    (xid_lag > least(freeze_age / 10, 100000)) is true as delays_freezing,
+    (xid_lag > freeze_age / 2) is true as prevents_freezing,
     r.oid in (
         select datid from pg_catalog.pg_stat_get_activity(null)
         where backend_type = 'client backend' and (backend_xid is not null or wait_event = 'PgSleep')
@@ -15,4 +15,7 @@ select r.oid, s.confirmed_flush_lsn::text as confirmed,
         (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_db_role_setting where setdatabase = r.oid),
         (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_shdescription where objoid = r.oid)), r.shared_version) as version
 from synapsedb.database r join pg_catalog.pg_database d using (oid) left join slot s on s.slot_name = $1 || '_d' || r.id
+cross join lateral (
+    select pg_catalog.age(s.catalog_xmin) - (select pg_catalog.age(catalog_xmin) from slot where slot_name = $1) as xid_lag,
+        pg_catalog.current_setting('autovacuum_freeze_max_age')::int as freeze_age) ages
 where r.id is not null
