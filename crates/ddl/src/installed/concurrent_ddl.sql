@@ -68,10 +68,12 @@ create or replace function synapsedb.changed_dependency(since timestamptz) retur
 language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $changed$
 begin
     return (
-        with used (class, object) as materialized (
+        with direct (class, object) as materialized (
             select distinct refclassid, coalesce((select typelem from pg_type
                 where (tableoid, oid) = (refclassid, refobjid) and typarray = 0 and typelem <> 0), refobjid)
-            from synapsedb.own_dependencies())
+            from synapsedb.own_dependencies()),
+        used as materialized (table direct union select refclassid, refobjid from direct
+            join pg_depend on (classid, objid, refclassid) = (class, object, 'pg_namespace'::regclass))
         select coalesce(pg_describe_object(class, object, 0), 'a dropped object') from used
         where case when current_setting('transaction_isolation') in ('repeatable read', 'serializable')
             -- The snapshot hides the entries of later transactions, but still has the previous names.

@@ -103,7 +103,7 @@ async fn a_table_that_is_newer_than_the_snapshot_is_not_altered() {
 async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
     let cluster = shared().await;
     let objects = "create type state as enum ('new', 'open'); create type unused as enum ('a');
-        create domain amount as int";
+        create domain amount as int; create schema old_home; create domain old_home.code as int";
     let [migration, other] = sessions(&cluster, "renamed_meanwhile", objects).await;
     for (level, column, change) in [
         ("read committed", "state default 'new'", "alter type state rename value 'new' to 'x'"),
@@ -114,6 +114,7 @@ async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
         ),
         ("serializable", "amount", "alter domain amount rename to quantity"),
         ("read committed", "quantity[]", "alter domain quantity rename to amount"),
+        ("read committed", "old_home.code", "alter schema old_home rename to new_home"),
         (
             "read committed",
             "int",
