@@ -478,6 +478,8 @@ begin
     told := synapsedb.complete_ddl(told, object);
     if tag = 'REFRESH MATERIALIZED VIEW' then
         told := jsonb_set(told, '{settings, synapsedb.refresh}', to_jsonb(synapsedb.note_refresh(object)));
+    elsif tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
+        told := jsonb_set_lax(told, '{settings, synapsedb.script_tables}', to_jsonb(synapsedb.script_tables()), true, 'return_target');
     elsif not is_plain and told -> 'whole' = 'false' and synapsedb.may_store_clock(tag, source) then
         told := synapsedb.with_clock_values(told);
     end if;

@@ -129,5 +129,37 @@ begin
 end
 $end$;
 
-revoke all on function synapsedb.relation_activity(), synapsedb.relations_written_since(jsonb), synapsedb.exclude_writers(text, oid[]),
+-- The statement's setting synapsedb.script_tables.
+create or replace function synapsedb.script_tables() returns text
+language sql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $tables$
+    select nullif(synapsedb.relations_written_since(activity), '{}')::regclass[]::text from synapsedb.extension_script
+    where xid = pg_current_xact_id()
+$tables$;
+
+-- Runs on the other nodes, where triggers and referential actions do not fire. If the script violates a constraint without them, it
+-- is repeated with the triggers of the tables that are replaced afterwards. A deferred trigger would fire after that.
+create or replace function synapsedb.run_script(role text, path text, statement text, settings jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $run$
+declare
+    prepared constant bigint := synapsedb.protocol_statements();
+    triggers oid[];
+begin
+    perform synapsedb.run_with_settings(role, path, statement, settings);
+exception when integrity_constraint_violation then
+    triggers := array(select t.oid from unnest((settings ->> 'synapsedb.script_tables')::text[]) name
+        join pg_trigger t on tgrelid = to_regclass(name) join pg_proc p on p.oid = tgfoid
+        where tgenabled = 'O' and not tgdeferrable and pronamespace <> 'synapsedb'::regnamespace);
+    if triggers = '{}' or synapsedb.protocol_statements() <> prepared then
+        raise;
+    end if;
+    perform synapsedb.update_trigger(oid, mode => 'A'), synapsedb.invalidate_table(tgrelid)
+        from pg_trigger where oid = any (triggers);
+    perform synapsedb.run_with_settings(role, path, statement, settings);
+    perform synapsedb.update_trigger(oid, mode => 'O'), synapsedb.invalidate_table(tgrelid)
+        from pg_trigger where oid = any (triggers) and tgenabled = 'A';
+end
+$run$;
+
+revoke all on function synapsedb.script_tables(), synapsedb.run_script(text, text, text, jsonb),
+    synapsedb.relation_activity(), synapsedb.relations_written_since(jsonb), synapsedb.exclude_writers(text, oid[]),
     synapsedb.extension_precondition(), synapsedb.begin_script(), synapsedb.client_end_script() from public;

@@ -126,6 +126,9 @@ begin
     if settings -> 'synapsedb.computed_rows' is not null then
         perform synapsedb.run_with_computed_rows(as_role, with_path, statement, settings::jsonb);
         return;
+    elsif settings -> 'synapsedb.script_tables' is not null then
+        perform synapsedb.run_script(as_role, with_path, statement, settings::jsonb);
+        return;
     elsif settings -> 'synapsedb.refresh' is not null then
         perform synapsedb.discard_failed_refreshes((settings ->> 'synapsedb.refresh')::jsonb);
     end if;

@@ -14,6 +14,8 @@ const SCRIPT: &str = "
     alter extension cube add table rule;
     create table log (n float8); create table cache (n int); insert into cache values (1);
     create table idle (n int); create table stamped as select 1 as n; create table untouched (n int);
+    create table parent (id int primary key); create table child (id int references parent on delete cascade, n int);
+    insert into parent values (1); insert into child values (1);
     create materialized view drawn as select random();
     create function script() returns event_trigger language plpgsql set search_path = public as $$ begin
         if exists (select from pg_event_trigger_ddl_commands() where in_extension) and to_regclass('seed') is null then
@@ -23,6 +25,7 @@ const SCRIPT: &str = "
             insert into rule values ('all', 1, 'week');
             perform lo_create(0) where current_setting('test.large_object', true) = 'on';
             insert into log values (random()); truncate cache; update idle set n = n + 1;
+            delete from parent; alter table child alter n set not null;
             alter table stamped add at timestamptz default now();
             refresh materialized view drawn; grant select on seed to public;
         end if;
@@ -47,6 +50,9 @@ async fn assert_script_ran_once(cluster: &Cluster) {
     for table in ["seed", "log", "cache", "idle", "stamped", "drawn", "untouched"] {
         cluster.all_show_as(1, &format!("table {table} order by 1")).await;
     }
+    cluster
+        .all_show("select distinct tgenabled from pg_trigger where tgconstrrelid <> 0", &["O"])
+        .await;
     cluster.all_show(QUARANTINE, &[]).await;
 }
 
