@@ -267,7 +267,10 @@ impl Run<'_> {
     async fn decoded(&self) -> Result<Prepared, CommitFailure> {
         let (gid, TwoPhase { decoder, recent, .. }) = (&self.request.gid, &**self.two_phase);
         let restarted = || {
-            failure::unavailable(gid.origin(), "its agent or server restarted during the commit")
+            failure::unavailable(
+                gid.origin(),
+                "its agent or server restarted, or could not decode the transaction",
+            )
         };
         let (mut progress, mut since, mut wal_end) = (decoder.progress(), Instant::now(), None);
         loop {

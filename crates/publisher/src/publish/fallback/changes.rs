@@ -135,7 +135,7 @@ impl<'a> ChangeDecoder<'a> {
         is_last: bool,
     ) -> Result<()> {
         let table = self.table(file).await?;
-        // A rewrite copies the rows to a transient table, whose OID is the new filenode number, and then drops that table.
+        // A rewrite copies the rows to a transient table, whose OID is the new filenode number, and then drops it.
         let is_rewrite = self.transaction.alters_after(file.filenode, lsn);
         if let Some(table) = table.filter(|table| table.oid == file.filenode || !is_rewrite) {
             let is_altered = self.check_altered(&table, lsn);
@@ -159,7 +159,7 @@ impl<'a> ChangeDecoder<'a> {
         is_altered: bool,
     ) -> Result<()> {
         let width = match change.tuples.last() {
-            // The peers do not have the columns yet that were added later. A full old row can be narrower than its table.
+            // The peers lack the columns that were added later. A full old row can be narrower than its table.
             Some((b'N' | b'K', tuple)) if is_altered => tuple.attributes,
             _ => table.layout.len(),
         };
