@@ -31,6 +31,8 @@ struct ChangeDescription {
     old: Option<String>,
     new: Option<String>,
     statement: Option<String>,
+    /// The setting `synapsedb.refresh` of a statement that refreshes a materialized view.
+    refresh: Option<String>,
     relation: Option<Bytes>,
 }
 
@@ -38,10 +40,11 @@ impl ChangeDescription {
     /// Whether the node must not serve clients without the change.
     fn affects_results(&self) -> bool {
         if let Some(statement) = &self.statement {
-            let words: Vec<_> =
-                statement.split_whitespace().take(2).map(str::to_lowercase).collect();
-            // A materialized view keeps its previous rows until the next refresh.
-            return words != ["create", "index"] && words != ["refresh", "materialized"];
+            return !statement
+                .split_whitespace()
+                .take(2)
+                .map(str::to_lowercase)
+                .eq(["create", "index"]);
         }
         self.table
             .as_ref()
@@ -143,6 +146,18 @@ async fn announce_gap(
     if pipeline.source.is_restored || replay.is_active() || !change.affects_results() {
         return Ok(false);
     }
+    if let Some(refresh) = &change.refresh {
+        // The view keeps its previous rows until the next refresh.
+        let view = [Parameter::Text(refresh.as_bytes())];
+        if !pipeline
+            .run_required(include_str!("sql/populated_view.sql"), &view)
+            .await?
+            .rows
+            .is_empty()
+        {
+            return Ok(false);
+        }
+    }
     let (node, origin, lsn) =
         (&pipeline.recent.node, pipeline.source.origin, pipeline.input.current());
     if let Some(is_gap) = node.gaps.classified(origin, lsn) {
@@ -174,6 +189,8 @@ fn describe(pipeline: &Pipeline<'_>, raw: &Bytes) -> ApplyResult<ChangeDescripti
         Message::LogicalMessage { prefix: DDL_PREFIX, content, .. } => {
             let ddl = Ddl::parse(content)?;
             described.kind = "ddl";
+            described.refresh =
+                ddl.settings.as_ref().and_then(|all| all.get("synapsedb.refresh")).cloned();
             described.statement = Some(ddl.statement().ok().flatten().unwrap_or(ddl.query));
         }
         Message::LogicalMessage { .. }

@@ -36,7 +36,17 @@ language sql set search_path = pg_catalog, pg_temp set jit = off as $activity$
             and c.relnamespace not in (select n.oid from pg_namespace n where nspname in ('synapsedb', 'pglogical')) end
 $activity$;
 
--- The relations that this session has written, rewritten or given a column with a default since `activity` was recorded.
+-- Whether the value of a new column in the existing rows is the literal of its default. A date or time literal can read the clock.
+create or replace function synapsedb.has_literal_value(relation oid, number smallint) returns boolean
+language sql set search_path = pg_catalog, pg_temp as $literal$
+    select exists (select from pg_attribute join pg_attrdef on (adrelid, adnum) = (attrelid, attnum) join pg_type t on t.oid = atttypid,
+            pg_get_expr(adbin, adrelid) literal, array_to_string(attmissingval, '') stored
+        where (attrelid, attnum) = (relation, number) and typcategory in ('B', 'E', 'N', 'S', 'T', 'U')
+            and synapsedb.has_only_immutable_calls(adbin::text)
+            and (literal = stored or (literal, stored) in (('true', 't'), ('false', 'f')) or starts_with(literal, quote_literal(stored) || '::')))
+$literal$;
+
+-- The relations that this session has written, rewritten or given a computed column since `activity` was recorded.
 create or replace function synapsedb.relations_written_since(activity jsonb) returns oid[]
 language sql set search_path = pg_catalog, pg_temp set jit = off as $written$
     select array(select relation from synapsedb.relation_activity() a
@@ -44,7 +54,8 @@ language sql set search_path = pg_catalog, pg_temp set jit = off as $written$
         where a.is_locked and (a.writes <> coalesce(b.writes, 0) or a.file <> b.file
             -- SET LOGGED.
             or b.file is null and pg_relation_size(relation) > 0
-            or exists (select from pg_attribute where attrelid = relation and attnum > b.width and atthasmissing))
+            or exists (select from pg_attribute where attrelid = relation and attnum > b.width and atthasmissing
+                and not synapsedb.has_literal_value(attrelid, attnum)))
         order by relation)
 $written$;
 
@@ -124,7 +135,7 @@ begin
         perform synapsedb.exclude_writers(tg_tag, written);
         perform synapsedb.publish_replacement(oid, synapsedb.extension_precondition())
             from pg_class where oid = any (written) and relkind = 'r';
-        perform synapsedb.publish_refresh(oid) from pg_class where oid = any (written) and relkind = 'm';
+        perform synapsedb.publish_refresh(oid, synapsedb.extension_precondition()) from pg_class where oid = any (written) and relkind = 'm';
     end if;
 end
 $end$;
@@ -160,6 +171,6 @@ exception when integrity_constraint_violation then
 end
 $run$;
 
-revoke all on function synapsedb.script_tables(), synapsedb.run_script(text, text, text, jsonb),
+revoke all on function synapsedb.script_tables(), synapsedb.run_script(text, text, text, jsonb), synapsedb.has_literal_value(oid, smallint),
     synapsedb.relation_activity(), synapsedb.relations_written_since(jsonb), synapsedb.exclude_writers(text, oid[]),
     synapsedb.extension_precondition(), synapsedb.begin_script(), synapsedb.client_end_script() from public;

@@ -17,15 +17,16 @@ begin
 end
 $publish$;
 
--- Sends the rows of a view that was filled by a statement that is not captured.
-create or replace function synapsedb.publish_refresh(relation regclass) returns void
+-- Sends the rows of a view that was filled by a statement that is not captured. See publish_replacement() for `precondition`.
+create or replace function synapsedb.publish_refresh(relation regclass, precondition text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $publish$
 declare
     path constant text := synapsedb.table_search_path(relation);
     manifest constant jsonb := synapsedb.publish_view_rows(relation, path);
 begin
     perform synapsedb.tell_ddl(json_build_object('tag', 'REFRESH MATERIALIZED VIEW', 'ordinal', 1, 'whole', true,
-        'query', format('refresh materialized view %s', relation), 'role', pg_get_userbyid(relowner), 'search_path', path,
+        'query', format('%s; refresh materialized view %s', precondition, relation),
+        'role', pg_get_userbyid(relowner), 'search_path', path,
         'settings', json_build_object('synapsedb.ordinary_role', (not pg_has_role(relowner, 10::oid, 'usage'))::text,
             'synapsedb.computed_rows', manifest::text, 'synapsedb.refresh', synapsedb.note_refresh(relation)))::text)
     from pg_class where oid = relation and manifest is not null;
@@ -109,5 +110,5 @@ begin
 end
 $run$;
 
-revoke all on function synapsedb.publish_view_rows(regclass, text), synapsedb.publish_refresh(regclass), synapsedb.note_refresh(regclass),
+revoke all on function synapsedb.publish_view_rows(regclass, text), synapsedb.publish_refresh(regclass, text), synapsedb.note_refresh(regclass),
     synapsedb.discard_failed_refreshes(jsonb), synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;

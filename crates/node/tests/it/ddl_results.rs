@@ -16,6 +16,7 @@ const SCRIPT: &str = "
     create table idle (n int); create table stamped as select 1 as n; create table untouched (n int);
     create table parent (id int primary key); create table child (id int references parent on delete cascade, n int);
     insert into parent values (1); insert into child values (1);
+    create table widened as select 1 as n;
     create materialized view drawn as select random();
     create function script() returns event_trigger language plpgsql set search_path = public as $$ begin
         if exists (select from pg_event_trigger_ddl_commands() where in_extension) and to_regclass('seed') is null then
@@ -26,6 +27,7 @@ const SCRIPT: &str = "
             perform lo_create(0) where current_setting('test.large_object', true) = 'on';
             insert into log values (random()); truncate cache; update idle set n = n + 1;
             delete from parent; alter table child alter n set not null;
+            alter table widened add a int default 0, add b varchar(3) default 'x', add c bool default false;
             alter table stamped add at timestamptz default now();
             refresh materialized view drawn; grant select on seed to public;
         end if;
@@ -70,7 +72,7 @@ async fn extension_script_takes_effect_once_beside_writers() {
         ))
         .await;
     cluster.all_show("table untouched", &["1"]).await;
-    let version = "select xmin from untouched where n = 1";
+    let version = "select concat(u.xmin, ' ', w.xmin) from untouched u join widened w using (n)";
     let original = cluster.node(2).value(version).await;
 
     let (local, remote) = (node.session().await, cluster.node(2).session().await);
@@ -168,4 +170,9 @@ async fn large_view_has_the_rows_of_the_origin_and_a_failed_refresh_is_no_gap() 
         .await;
     cluster.all_show("select count(*) from price", &["1501"]).await;
     cluster.all_show(QUARANTINE, &[]).await;
+
+    // A view without previous rows cannot be read.
+    endpoint.sql("refresh materialized view price with no data").await;
+    refresh_beside(3, false, "update line set quantity = 0 where id = 0").await;
+    assert_eq!(peer.agent_server().rows("select is_gap from synapsedb.quarantine").await, ["t"]);
 }
