@@ -73,6 +73,11 @@ impl Catalog {
         plans.invalidate_all();
     }
 
+    /// The number of tables whose checks are skipped.
+    pub(crate) fn unchecked_tables(&self) -> usize {
+        self.skipped_checks.count()
+    }
+
     pub(crate) fn expire_skipped_checks(&mut self, plans: &mut PlanCache) {
         if self.skipped_checks.expire() {
             plans.invalidate();

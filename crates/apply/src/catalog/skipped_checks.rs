@@ -22,6 +22,10 @@ impl SkippedChecks {
         self.tables.contains(table)
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.tables.len()
+    }
+
     /// Empties the set if that is due. Returns whether the plans must be rebuilt.
     pub(crate) fn expire(&mut self) -> bool {
         let is_due = self.until.take_if(|until| *until <= Instant::now()).is_some();

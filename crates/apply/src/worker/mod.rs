@@ -316,6 +316,7 @@ impl<'a> ApplyWorker<'a> {
             self.pipeline.notice_change();
             let Self { pipeline, catalog, runs, resolver, .. } = self;
             assert!(runs.is_empty(), "a transaction must not overtake the run that precedes it");
+            let (is_large, unchecked) = (!frame.is_last(), catalog.unchecked_tables());
             match resolver.attempt(pipeline, catalog, frame, &header, plans, constraints).await? {
                 AttemptOutcome::Applied => {
                     self.runs.mode().mark_started();
@@ -331,6 +332,10 @@ impl<'a> ApplyWorker<'a> {
                     self.pipeline.roll_back().await?;
                     self.recover().await?;
                     self.pipeline.plans.invalidate();
+                    if is_large && self.catalog.unchecked_tables() > unchecked {
+                        // Without the check that has failed, the fast path can write the rows in batches.
+                        return Ok(());
+                    }
                     plans = PlanAge::Fresh;
                 }
                 AttemptOutcome::CommitFailed(error) => {

@@ -67,6 +67,7 @@ async fn saved_outer_join_with_nulls_in_not_null_domains_causes_no_gap() {
          insert into contact values (1, 'e', 1, 'o', 'l')",
         "create table report as select *, array[e], 0 as n from generate_series(1, 40) id left join contact using (id)",
         "create table keyed (id int primary key, e email, n int); insert into keyed select id, e, n from report",
+        "create table large as select id, e from generate_series(1, 100000) id left join contact using (id)",
         "update report set n = 1; update keyed set n = 2",
         "delete from report where id > 2; delete from keyed where id > 2",
         "alter table keyed set unlogged",
@@ -85,6 +86,7 @@ async fn saved_outer_join_with_nulls_in_not_null_domains_causes_no_gap() {
             ["(1,e,1,o,l,{e},1)", "(2,,,,,{NULL},1)"]
         );
         assert_eq!(node.value("select count(*) from summary where e is null").await, "1");
+        assert_eq!(node.value("select count(*) from large where e is null").await, "99999");
         assert_eq!(node.server().sqlstate("select null::office").await, "23502");
         assert_eq!(node.server().sqlstate("select null::code").await, "23514");
     }
