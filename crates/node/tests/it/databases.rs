@@ -511,6 +511,7 @@ async fn unadopted_database_acknowledges_no_quorum_commit(node: &Node) {
 async fn active_databases_stay_within_their_share_of_connections() {
     let cluster = failover::cluster(|node| {
         node.configure("postgres.max_connections", 63);
+        node.configure("replication.verify.background_interval_ms", 3_600_000);
         failover::tolerate_silence(node);
     })
     .await;
@@ -724,6 +725,10 @@ async fn pg_dumpall_and_django_run_through_the_write_endpoint() {
 async fn reseed_and_removal_cover_all_databases() {
     let mut cluster = crate::binary().lay_out(3);
     cluster.nodes().iter().for_each(|node| node.configure("replication.database_idle_ms", 2_000));
+    cluster
+        .nodes()
+        .iter()
+        .for_each(|node| node.configure("replication.verify.background_interval_ms", 3_600_000));
     cluster.start().await;
     create_shop(&cluster).await;
     assert_replicates(&cluster, "shop", 100).await;
