@@ -120,8 +120,8 @@ impl Omission {
                     .to_owned(),
             );
         }
-        sentences
-            .push("Run `synapsedb repl skip` for this entry, then `synapsedb verify --repair` from this node".to_owned());
+        let remedy = "Run `synapsedb repl skip` for this entry, then `synapsedb verify --repair` from this node";
+        sentences.push(remedy.to_owned());
         sentences.join(". ")
     }
 }

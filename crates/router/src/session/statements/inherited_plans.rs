@@ -1,4 +1,4 @@
-//! Decides where DISCARD PLANS must run once the settings differ from those under which another client has cached plans.
+//! Places DISCARD PLANS once the settings differ from those under which another client has cached plans.
 //!
 //! The command takes a snapshot, so it cannot simply accompany every SET.
 

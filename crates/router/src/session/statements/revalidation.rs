@@ -1,4 +1,4 @@
-//! Rejects a prepared statement whose result type has changed, also on a connection that prepares it for the first time.
+//! Rejects a prepared statement whose result type has changed, also on a connection that lacks the statement.
 //!
 //! Drivers cache the types of a statement, and would misread other ones. The client's message therefore waits until
 //! the server has described the new statement.
