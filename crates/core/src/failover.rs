@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::database::DatabaseId;
 use crate::ids::NodeId;
 use crate::state::ClusterState;
 use crate::version::VersionVector;
@@ -117,6 +118,10 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
             return Decision::NobodyEligible;
         }
         eligible.retain(|node| served(node) == most);
+        let serves_main = |node: &NodeId| facts.state.gaps.get(*node, DatabaseId::MAIN).is_none();
+        if eligible.iter().any(serves_main) {
+            eligible.retain(serves_main);
+        }
     }
     let is_sound = |node: &NodeId| facts.state.is_sound(*node);
     if eligible.iter().any(is_sound) {
@@ -399,7 +404,7 @@ mod tests {
     #[test]
     fn one_database_does_not_delay_the_failover_of_another() {
         let (mut state, mut nodes) = (cluster(Some(1)), all_well());
-        let database = crate::database::DatabaseId(7);
+        let database = DatabaseId(7);
         state.databases.existing.insert(database, crate::database::Database::default());
         nodes.get_mut(&node(1)).unwrap().has_failed = true;
         nodes.get_mut(&node(2)).unwrap().is_lagging = true;
@@ -411,6 +416,9 @@ mod tests {
         assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
         report_gap(&mut state, 3, false);
         assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(2)));
+        let mut tied = state.clone();
+        tied.apply(&Command::SetGap { node: node(3), database, gap: None });
+        assert_eq!(at(1, &tied, &nodes, None), Decision::Appoint(node(2)));
         report_gap(&mut state, 2, false);
         assert_eq!(at(1, &state, &nodes, None), Decision::NobodyEligible);
     }
@@ -431,7 +439,7 @@ mod tests {
 
     fn report_suspicion(state: &mut ClusterState, number: u16, is_corrupt: bool) {
         let suspicion = Some(crate::suspect::Suspicion { cause: String::new(), is_corrupt });
-        let database = crate::database::DatabaseId::MAIN;
+        let database = DatabaseId::MAIN;
         state.apply(&Command::SetSuspicion { node: node(number), database, suspicion });
     }
 
