@@ -23,7 +23,7 @@ async fn await_incomplete(witness: &Node, nodes: &[&Node]) {
 }
 
 /// The same for suspect nodes.
-async fn await_suspect(witness: &Node, nodes: &[&Node]) {
+pub(crate) async fn await_suspect(witness: &Node, nodes: &[&Node]) {
     await_listed(witness, "suspects", nodes).await;
 }
 

@@ -1,5 +1,5 @@
-//! Limits what a primary does with orphans while it rejects their database as incomplete. The former primary may then
-//! have the only correct copy of a table, which a revert would overwrite.
+//! Limits what a primary does with orphans while it is incomplete or suspect in their database. The former primary may
+//! then have the only correct copy of a table, which a revert would overwrite.
 
 use std::collections::BTreeSet;
 
@@ -14,30 +14,37 @@ use synapsedb_spool::Spool;
 use synapsedb_transactions::replay::VoteError;
 use synapsedb_verification::api::sql_words;
 
-/// Why an orphan must be neither resolved nor reverted until this node is complete.
+/// Why an orphan must be neither resolved nor reverted until this node is repaired.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Postponed(String);
 
 /// Fails if this node's copy of a table must not replace the former primary's.
-pub(super) fn check_table(node: &ThisNode, table: &Table) -> Result<(), Postponed> {
+pub(super) async fn check_table(node: &ThisNode, table: &Table) -> Result<()> {
+    let (schema, name) = table;
     if node.is_blocked() && node.gaps.concerns(table) {
-        return Err(postponed(node, &format!("table {}.{} has a gap", table.0, table.1)));
+        return Err(postponed(node, &format!("table {schema}.{name} has a gap")).into());
+    }
+    let sql = include_str!("sql/suspect_table.sql");
+    if is_suspect(node) && !node.shared_sql().await?.query(sql, &[schema, name]).await?.is_empty() {
+        let here = node.identity.node;
+        let reason = format!("the primary, node {here}, is suspect in table {schema}.{name}");
+        return Err(Postponed(reason).into());
     }
     Ok(())
 }
 
-/// Fails with [`Postponed`] if an orphan may have changed a table with a gap.
+/// Fails with [`Postponed`] if an orphan may have changed a table that is suspect or has a gap.
 pub(super) async fn check_orphan(
     node: &ThisNode,
     spool: &Spool,
     lsn: Lsn,
     orphan: &Orphan,
 ) -> Result<()> {
-    if !node.is_blocked() {
+    if !node.is_blocked() && !is_suspect(node) {
         return Ok(());
     }
-    if orphan.has_ddl {
+    if orphan.has_ddl && node.is_blocked() {
         return Err(postponed(node, "an orphan contains DDL").into());
     }
     let (mut reader, _) = ChangeReader::at(spool, lsn).await?;
@@ -47,7 +54,7 @@ pub(super) async fn check_orphan(
         for id in relations_of(&change) {
             if checked.insert(id) {
                 let relation = reader.relation(id)?;
-                check_table(node, &(relation.schema.clone(), relation.name.clone()))?;
+                check_table(node, &(relation.schema.clone(), relation.name.clone())).await?;
             }
         }
     }
@@ -67,6 +74,10 @@ pub(super) fn check_conflict(
         return Err(postponed(node, &format!("an orphan cannot be replayed: {reason}")));
     }
     Ok(reason)
+}
+
+fn is_suspect(node: &ThisNode) -> bool {
+    node.raft.state().suspects.get(node.identity.node, node.database()).is_some()
 }
 
 fn postponed(node: &ThisNode, detail: &str) -> Postponed {

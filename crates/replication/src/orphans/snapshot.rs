@@ -126,7 +126,9 @@ async fn session(
     let OpenRequest { tables, contains } = stream.receive_json().await?;
     let (here, peer) = (recent.node.identity.node, stream.peer);
     ensure!(recent.terms.takes_writes(), "node {here} does not take writes yet");
-    tables.iter().try_for_each(|table| gaps::check_table(&recent.node, table))?;
+    for table in &tables {
+        gaps::check_table(&recent.node, table).await?;
+    }
     let mut resolved = recent.terms.resolved.subscribe();
     let caught_up = async {
         replication
@@ -144,7 +146,7 @@ async fn session(
     loop {
         let read: ReadRequest = stream.receive_json().await?;
         // The catch-up may have added gaps.
-        gaps::check_table(&recent.node, &read.table)?;
+        gaps::check_table(&recent.node, &read.table).await?;
         send_rows(&client, stream, &read).await?;
     }
 }

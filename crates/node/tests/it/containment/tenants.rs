@@ -2,11 +2,13 @@
 
 use futures_util::future::join_all;
 use rustix::process::Signal;
+use synapsedb_dev::client::Server;
 use synapsedb_dev::{HttpPort, Node, eventually, process};
 
 use super::{await_rows, create_tenant, roles};
 use crate::NOTICED;
 use crate::failover::{resume, tolerate_silence};
+use crate::incomplete::await_suspect;
 use crate::orphans::bank::{Bank, deposit};
 
 const TABLES: &str = "create table job (id int primary key, n int);
@@ -19,6 +21,20 @@ async fn start() -> Bank {
         tolerate_silence(node);
     })
     .await
+}
+
+/// Commits a transaction in the tenant's database, and kills the primary's agent before it is published.
+async fn commit_orphan(primary: &Node, endpoint: &Server, orphan: &str) {
+    let session = endpoint.session().await;
+    session.rows("set synchronous_commit = local").await.unwrap();
+    let walsender =
+        "select active_pid from pg_replication_slots where database = 'tenant' and active";
+    let walsender: u32 = primary.agent_server().value(walsender).await.parse().unwrap();
+    process::pause(walsender);
+    let committed = session.rows(orphan).await;
+    primary.kill_agent();
+    process::send(walsender, Signal::CONT);
+    committed.unwrap();
 }
 
 /// Leaves both replicas without the tenant's job 1, and fails the primary with an orphan. Returns the former primary,
@@ -40,16 +56,7 @@ async fn fail_over_with_orphan<'b>(bank: &'b Bank, orphan: &str) -> (&'b Node, &
         )
         .await;
     }
-    let session = tenant.session().await;
-    session.rows("set synchronous_commit = local").await.unwrap();
-    let walsender =
-        "select active_pid from pg_replication_slots where database = 'tenant' and active";
-    let walsender: u32 = a.agent_server().value(walsender).await.parse().unwrap();
-    process::pause(walsender);
-    let committed = session.rows(orphan).await;
-    a.kill_agent();
-    process::send(walsender, Signal::CONT);
-    committed.unwrap();
+    commit_orphan(a, &tenant, orphan).await;
     let successor = bank.fail_over(a, b).await;
     bank.endpoint(successor).sql(&deposit(1, 1, 5)).await;
     a.start();
@@ -96,6 +103,39 @@ async fn orphan_that_references_a_missing_row_is_untouched() {
         "70|1",
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphan_is_not_reverted_from_a_suspect_table() {
+    let bank = Bank::start(3, |node| {
+        node.configure("replication.verify.background_percent", 100);
+        node.configure("replication.verify.background_interval_ms", 1_000);
+        node.configure("replication.database_idle_ms", 3_600_000);
+        tolerate_silence(node);
+    })
+    .await;
+    let [a, b, c] = roles(&bank).await;
+    let tenant = create_tenant(&bank, a, TABLES).await;
+    tenant.sql("insert into job values (1, 1), (2, 2)").await;
+    for (node, item) in [(b, 1), (c, 2)] {
+        let server = node.agent_server().in_database("tenant");
+        await_rows(&server, "select count(*) from public.job", &["2"]).await;
+        server.sql(&format!("begin; create function pg_temp.lose(regclass, tid[]) returns void language c
+            as 'pg_surgery', 'heap_force_kill';
+            select pg_temp.lose('public.job', array(select ctid from public.job where id = {item})); rollback")).await;
+    }
+    for node in [b, c] {
+        await_suspect(node, &[b, c]).await;
+    }
+    commit_orphan(a, &tenant, "update job set n = n + 1").await;
+    let successor = bank.fail_over(a, b).await;
+    a.start();
+    eventually("the orphan is postponed", NOTICED, async || {
+        let is_logged = successor.log().contains("is suspect in table public.job");
+        if is_logged { Ok(()) } else { Err(successor.log_tail()) }
+    })
+    .await;
+    assert_eq!(a.server().in_database("tenant").rows(CONTENTS).await, ["5|0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
