@@ -134,7 +134,11 @@ async fn read(
     stop: &Shutdown,
 ) -> Result<()> {
     writer.abort();
-    recent.wait_rebuilt(recent.node.identity.node).await?;
+    // A shutdown also cancels the rebuild.
+    tokio::select! {
+        rebuilt = recent.wait_rebuilt(recent.node.identity.node) => rebuilt?,
+        () = stop.cancelled() => return Ok(()),
+    }
     let slot = origin_name(
         recent.node.database(),
         recent.node.identity.node,
