@@ -94,7 +94,8 @@ async fn functions_check_the_calling_role_instead_of_the_session() {
     }
     let session_checks =
         "select proname from pg_proc where pronamespace = 'synapsedb'::regnamespace
-        and prosrc ~ 'session_user' and prosrc ~ 'has_role|_privilege[(]'";
+        and replace(prosrc, $audit$'session_user', session_user,$audit$, '') ~ 'session_user'
+        and prosrc ~ 'has_role|_privilege[(]'";
     assert_eq!(node.rows(session_checks).await, [""; 0]);
 }
 

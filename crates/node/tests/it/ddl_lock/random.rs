@@ -137,7 +137,7 @@ async fn await_ready_or_reseed(cluster: &Cluster) {
     eventually("all nodes are ready", 2 * NOTICED, async || {
         for node in cluster.nodes() {
             match node.ready().await {
-                Err(reason) if reason.contains("reseed") => reseed(cluster, node),
+                Err(reason) if reason.contains("node reseed") => reseed(cluster, node),
                 ready => ready?,
             }
         }
