@@ -11,7 +11,7 @@
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`doctor`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
-//! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`] |
+//! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`], [`zone`] |
 //!
 //! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes
 //! ([`history`], [`rewrite`]).
@@ -55,3 +55,4 @@ pub mod time;
 pub mod two_phase;
 pub mod verify;
 pub mod version;
+pub mod zone;

@@ -20,6 +20,7 @@ use crate::lsn::Lsn;
 use crate::shard::ShardMap;
 use crate::suspect::Suspects;
 use crate::term::Terms;
+use crate::zone::Labels;
 
 /// The maximum number of current and removed members. Version vectors keep the entries of removed nodes, and their
 /// encodings count the entries in one byte.
@@ -113,6 +114,9 @@ pub struct ClusterState {
     /// The members in which verification has found a corrupt or differing table.
     #[serde(default, skip_serializing_if = "Suspects::is_empty")]
     pub suspects: Suspects,
+    /// The zones and priorities that differ from the defaults.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<NodeId, Labels>,
 }
 
 /// A node as it registered last.
@@ -226,6 +230,9 @@ impl ClusterState {
             Command::SetSuspicion { node, database, suspicion } => self
                 .known_present(*node)
                 .map(|()| changed(self.suspects.set(*node, *database, suspicion.as_ref()))),
+            Command::SetLabels { node, labels } => {
+                self.known_present(*node).map(|()| changed(self.set_labels(*node, labels)))
+            }
             Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
         };
         if outcome == Ok(Outcome::Applied) {
@@ -496,6 +503,7 @@ impl ClusterState {
             member.status = MemberStatus::Removed;
         }
         self.configuration.remove_node(node);
+        self.labels.remove(&node);
         self.maintenance.remove(&node);
         self.disown(node);
         Ok(Outcome::Applied)

@@ -153,6 +153,13 @@ pub enum Command {
         /// `None` if the node is not suspect.
         suspicion: Option<crate::suspect::Suspicion>,
     },
+    /// A node publishes its zone and priority.
+    SetLabels {
+        /// The node.
+        node: NodeId,
+        /// The values of its configuration.
+        labels: crate::zone::Labels,
+    },
 }
 
 impl Command {
@@ -174,7 +181,7 @@ impl Command {
             Self::ClaimSlots { .. } | Self::ReleaseSlots { .. } => Level::TERMS,
             Self::RaiseLevel { level } => *level,
             Self::SetGap { .. } => Level::GAPS,
-            Self::SetSuspicion { .. } => Level::CONTAINMENT,
+            Self::SetSuspicion { .. } | Self::SetLabels { .. } => Level::CONTAINMENT,
             Self::Database(..) => Level::TERMS,
             Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
             Self::Job(_) | Self::Shards { .. } => Level::TERMS,
