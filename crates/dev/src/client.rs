@@ -1,9 +1,12 @@
 //! SQL sessions of the tests: as an application would open them, with its role and its password.
 
+use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
@@ -21,6 +24,8 @@ pub struct Server {
     pub name: String,
     /// Its port on 127.0.0.1.
     pub port: u16,
+    /// The network namespace in which clients connect, if not that of this process.
+    pub network: Option<PathBuf>,
     /// The role.
     pub user: String,
     /// Its password.
@@ -76,6 +81,14 @@ impl Session {
             })
             .collect())
     }
+
+    fn start(client: Client, connection: impl Future + Send + 'static) -> Self {
+        // The end of the connection shows in the next statement.
+        let connection = tokio::spawn(async move {
+            connection.await;
+        });
+        Self { client, connection }
+    }
 }
 
 impl Server {
@@ -91,6 +104,7 @@ impl Server {
         Self {
             name: name.into(),
             port,
+            network: None,
             user: word(),
             password: word(),
             database: word(),
@@ -118,16 +132,23 @@ impl Server {
             .dbname(&self.database)
             .application_name("synapsedb-dev")
             .connect_timeout(CONNECT_TIMEOUT);
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, config.connect(NoTls));
-        let (client, connection) = connecting
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect(&config));
+        connecting
             .await
             .with_context(|| format!("{} did not answer within {CONNECT_TIMEOUT:?}", self.name))?
-            .with_context(|| format!("connect to {} (port {})", self.name, self.port))?;
-        // The end of the connection shows in the next statement.
-        let connection = tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        Ok(Session { client, connection })
+            .with_context(|| format!("connect to {} (port {})", self.name, self.port))
+    }
+
+    async fn connect(&self, config: &tokio_postgres::Config) -> Result<Session> {
+        let Some(network) = &self.network else {
+            let (client, connection) = config.connect(NoTls).await?;
+            return Ok(Session::start(client, connection));
+        };
+        let socket = crate::machines::in_network(network, || Ok(TcpSocket::new_v4()?))?;
+        let stream = socket.connect(SocketAddr::from(([127, 0, 0, 1], self.port))).await?;
+        stream.set_nodelay(true)?;
+        let (client, connection) = config.connect_raw(stream, NoTls).await?;
+        Ok(Session::start(client, connection))
     }
 
     /// Opens a session.

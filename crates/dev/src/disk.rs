@@ -1,4 +1,4 @@
-//! A small file system in memory under a directory of a node, to be filled in a test.
+//! Disks for tests: a small one that can be filled, latency, and a volume that can lose power.
 
 use std::fs;
 use std::io::Write as _;
@@ -7,6 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
+
+use crate::process::run;
+
+pub(crate) mod latency;
+pub(crate) mod volume;
 
 /// The file that takes the room.
 const FILLER: &str = "filler";
@@ -83,14 +88,6 @@ impl Drop for SmallDisk {
         // Lazy: an agent may still have files open on it.
         let _ = run(Command::new("umount").arg("-l").arg(&self.folder));
     }
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("run {command:?}"))?;
-    if !output.status.success() {
-        bail!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(())
 }
 
 #[cfg(test)]

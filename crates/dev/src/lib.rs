@@ -24,6 +24,7 @@ pub mod load;
 pub mod machines;
 pub mod mirror;
 pub mod monitoring;
+mod native;
 pub mod neighbors;
 pub mod node;
 pub mod place;

@@ -2,15 +2,24 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 /// How often a process that should end is looked at.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long a thread may take to come out of the kernel and stop.
 const STOPPED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Runs a command that must succeed, and returns its standard output.
+pub(crate) fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("could not run {command:?}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?} failed: {}", errors.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
 
 /// Sends `signal` to the process `pid`; a process that is gone already is no error.
 pub fn send(pid: u32, signal: Signal) {

@@ -61,6 +61,16 @@ impl Reaper {
         self.tell(&format!("group {}", folder.display()));
     }
 
+    /// A network namespace is about to be created. Its processes are killed when it is removed.
+    pub fn namespace(&self, name: &str) {
+        self.tell(&format!("namespace {name}"));
+    }
+
+    /// Names a second directory to remove.
+    pub fn directory(&self, directory: &Path) {
+        self.tell(&format!("directory {}", directory.display()));
+    }
+
     /// The data is to be kept for a look.
     pub fn keep(&self) {
         self.tell("keep");
@@ -69,6 +79,11 @@ impl Reaper {
     /// Everything has been ended in order: nothing is left to do.
     pub fn finish(&self) {
         self.tell("done");
+        self.clean_up();
+    }
+
+    /// Cleans up as if this process had been killed, and waits for that.
+    pub fn clean_up(&self) {
         let taken = self.child.lock().take();
         if let Some((mut child, pipe)) = taken {
             drop(pipe);

@@ -1,11 +1,14 @@
 # Ends the processes of a test whose own process is gone, and what else it left. Reads "agent PID", "gone PID", "data DIR", "table NAME",
-# "group DIR" and "keep" until the end of its input, which comes when the test process ends in whatever way; then ends what was named and is left.
+# "group DIR", "namespace NAME", "directory DIR" and "keep" until the end of its input,
+# which comes when the test process ends in whatever way; then ends what was named and is left.
 trap '' INT TERM HUP
 agents=''
 data=''
 keep=''
 tables=''
 groups=''
+namespaces=''
+directory=''
 while read -r word value; do
     case $word in
     agent) agents="$agents $value" ;;
@@ -13,6 +16,8 @@ while read -r word value; do
     data) data=$value ;;
     table) tables="$tables $value" ;;
     group) groups="$groups $value" ;;
+    namespace) namespaces="$namespaces $value" ;;
+    directory) directory=$value ;;
     keep) keep=yes ;;
     done) exit 0 ;;
     esac
@@ -42,6 +47,16 @@ await() {
 }
 
 [ -n "$data" ] || exit 0
+for namespace in $namespaces; do
+    # A process can fork while the others are killed.
+    for _ in $(seq 300); do
+        pids=$(ip netns pids "$namespace")
+        [ -n "$pids" ] || break
+        for pid in $pids; do kill -KILL "$pid"; done
+        sleep 0.1
+    done
+    ip netns delete "$namespace"
+done
 for table in $tables; do nft delete table inet "$table"; done
 for pid in $agents; do
     kill -CONT "$pid"
@@ -64,4 +79,5 @@ done
 while read -r _ mount _; do
     case $mount in "$data"/*) umount -l "$mount" ;; esac
 done </proc/self/mounts
+[ -z "$directory" ] || rm -rf "$directory"
 [ -n "$keep" ] || rm -rf "$data"

@@ -109,7 +109,7 @@ pub struct Options {
     /// `failover`: the number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: u8,
-    /// `failover`: the one-way delay of every network link. Needs the package vdeplug.
+    /// `failover`: the one-way delay of every network link.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     delay_ms: u64,
     /// `failover`: creates the cluster with this older binary, and updates it node by node with a failover before
@@ -155,17 +155,15 @@ impl BusyLoops {
 /// acknowledged is not there.
 pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     // The last machine is that of the clients.
-    let machines =
-        Machines::with_delay(options.nodes + 1, Duration::from_millis(options.delay_ms))?;
-    let Some(machines) = machines else { bail!("network namespaces are needed") };
+    let Some(machines) = Machines::new(options.nodes + 1)? else {
+        bail!("network namespaces need root, iproute2 and TUN devices");
+    };
+    machines.set_round_trip(Duration::from_millis(2 * options.delay_ms));
     let program = options.update_from.as_deref().unwrap_or(binary.path());
     let mut site = Site::make(machines, options.nodes, program)?;
     let result = soak(&mut site, binary, options);
     if result.is_err() {
-        match site.keep_logs() {
-            Ok(kept) => eprintln!("the logs are kept in {}", kept.display()),
-            Err(error) => eprintln!("could not keep the logs: {error:#}"),
-        }
+        site.machines.keep_logs();
     }
     result
 }
@@ -367,14 +365,21 @@ fn cause(site: &Site, writers: &Writers, fault: Fault, hit: u8) -> Result<()> {
         writers.lose(hit);
     }
     match fault {
-        Fault::Server => site.send(hit, &["pgdata/postmaster.pid"], Signal::KILL)?,
-        Fault::Agent => site.send(hit, &["agent.pid"], Signal::KILL)?,
-        Fault::Both => site.send(hit, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?,
-        Fault::AgentFrozen => site.send(hit, &["agent.pid"], Signal::STOP)?,
-        Fault::ServerFrozen => for_a_while(&|lost| site.freeze_server(hit, lost))?,
-        Fault::Frozen => for_a_while(&|lost| site.freeze(hit, lost))?,
+        Fault::Server => site.machines.signal(hit, &["pgdata/postmaster.pid"], Signal::KILL)?,
+        Fault::Agent => site.machines.signal(hit, &["agent.pid"], Signal::KILL)?,
+        Fault::Both => {
+            site.machines.signal(hit, &["agent.pid", "pgdata/postmaster.pid"], Signal::KILL)?
+        }
+        Fault::AgentFrozen => site.machines.signal(hit, &["agent.pid"], Signal::STOP)?,
+        Fault::ServerFrozen => {
+            for_a_while(&|lost| site.machines.freeze(hit, Some("postgres"), lost))?
+        }
+        Fault::Frozen => for_a_while(&|lost| site.machines.freeze(hit, None, lost))?,
         Fault::CutOff => for_a_while(&|lost| site.machines.connect(hit, !lost))?,
-        Fault::Deaf => for_a_while(&|lost| site.deafen(hit, lost))?,
+        Fault::Deaf => for_a_while(&|lost| {
+            site.machines.drop_incoming(hit, lost);
+            Ok(())
+        })?,
         Fault::Switchover => drop(site.said(hit, &["switchover"])?),
         Fault::Restart => {
             drop(site.said(hit, &["update", "run", "--node", &hit.to_string(), "--only-postgres"])?)

@@ -9,13 +9,9 @@ use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 
 use super::ledger;
-use crate::machines::{Machines, address};
-
-/// The password of the application's role.
-pub(super) const PASSWORD: &str = "not the default";
+use crate::machines::{Machines, PASSWORD, address};
 
 /// The machines with their nodes, which are ended when this is dropped.
 pub(super) struct Site {
@@ -112,20 +108,6 @@ impl Site {
         status["epoch"].as_u64().context("no node tells the epoch")
     }
 
-    /// Lets a machine receive nothing while it goes on sending, or receive again.
-    pub(super) fn deafen(&self, machine: u8, is_deaf: bool) -> Result<()> {
-        let rules = match is_deaf {
-            true => {
-                "add table ip deaf; add chain ip deaf incoming { type filter hook input priority 0; }; \
-                     add rule ip deaf incoming iifname cable drop"
-            }
-            false => "delete table ip deaf",
-        };
-        let done = self.machines.command(machine, "nft".as_ref()).arg(rules).status()?;
-        ensure!(done.success(), "nft has refused: {rules}");
-        Ok(())
-    }
-
     fn command(&self, machine: u8, arguments: &[&str]) -> std::process::Command {
         let mut command = self.machines.command(machine, &self.program(machine));
         command.args(arguments).env("SYNAPSEDB_DATA", self.machines.data(machine));
@@ -183,32 +165,6 @@ impl Site {
         Ok(u8::try_from(primaries.pop_first().unwrap_or_default())?)
     }
 
-    /// Sends a signal to the processes whose numbers are in these files of a node.
-    pub(super) fn send(&self, machine: u8, files: &[&str], sent: Signal) -> Result<()> {
-        let node = self.machines.data(machine).join(format!("node-{machine}"));
-        let mut processes = Vec::new();
-        for file in files {
-            let text = std::fs::read_to_string(node.join(file))?;
-            processes.push(text.lines().next().unwrap_or_default().trim().parse()?);
-        }
-        signal(&processes, sent)
-    }
-
-    /// Stops the time of everything that runs on a machine, or lets it go on.
-    pub(super) fn freeze(&self, machine: u8, frozen: bool) -> Result<()> {
-        let processes = self.machines.processes(machine)?;
-        signal(&processes, if frozen { Signal::STOP } else { Signal::CONT })
-    }
-
-    /// The same for its PostgreSQL server alone.
-    pub(super) fn freeze_server(&self, machine: u8, frozen: bool) -> Result<()> {
-        let mut processes = self.machines.processes(machine)?;
-        processes.retain(|pid| {
-            std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"postgres\n")
-        });
-        signal(&processes, if frozen { Signal::STOP } else { Signal::CONT })
-    }
-
     /// The rows of a query on a node's own server, as `psql -At` prints them.
     pub(super) fn query(&self, machine: u8, sql: &str) -> Result<String> {
         self.said(machine, &["psql", &machine.to_string(), "-qAtc", sql])
@@ -218,39 +174,5 @@ impl Site {
     pub(super) fn written(&self, machine: u8) -> Result<BTreeSet<i64>> {
         let text = self.query(machine, "select id from written union all select id from ledger")?;
         Ok(text.lines().map(str::parse).collect::<Result<_, _>>()?)
-    }
-
-    /// Copies the logs of all nodes to a new directory that outlives the machines.
-    pub(super) fn keep_logs(&self) -> Result<PathBuf> {
-        let kept = tempfile::Builder::new().prefix("synapsedb-soak-logs-").tempdir()?.keep();
-        for machine in self.nodes() {
-            for name in ["agent.log", "postgres.log"] {
-                let log = self.machines.data(machine).join(format!("node-{machine}/{name}"));
-                std::fs::copy(log, kept.join(format!("node-{machine}-{name}")))?;
-            }
-        }
-        Ok(kept)
-    }
-}
-
-fn signal(processes: &[i32], signal: Signal) -> Result<()> {
-    for process in processes {
-        if let Some(pid) = Pid::from_raw(*process) {
-            match kill_process(pid, signal) {
-                // It has just ended.
-                Err(rustix::io::Errno::SRCH) => {}
-                done => done?,
-            }
-        }
-    }
-    Ok(())
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        for machine in self.nodes() {
-            let _ = self.freeze(machine, false);
-            let _ = self.run(machine, &["down", "--destroy", "--yes"]);
-        }
     }
 }

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-use super::site::{PASSWORD, Site};
+use super::site::Site;
 use super::workloads::{Done, banking_id, requests};
-use crate::machines::address;
+use crate::machines::{PASSWORD, address};
 
 /// How long a client waits for a new connection, and for a host that is gone, as with `tcp_user_timeout`.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -116,6 +116,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use synapsedb_dev::client::Server;
+use synapsedb_dev::machines::HostCluster;
 use synapsedb_dev::shared::Borrowed;
 use synapsedb_dev::{Binary, Cluster, Node, Shared};
 
@@ -148,6 +149,15 @@ async fn shared() -> Borrowed {
 /// A cluster of a test's own.
 async fn cluster(nodes: u16) -> Cluster {
     binary().cluster(nodes).await
+}
+
+/// Empty hosts with their own networks and disks. Without them, the test is reported as skipped.
+fn hosts(count: u8) -> Option<HostCluster> {
+    let hosts = HostCluster::new(&binary(), count).unwrap();
+    if hosts.is_none() {
+        skip_on_this_machine(HostCluster::REQUIREMENTS);
+    }
+    hosts
 }
 
 /// A cluster without background verification, for a test that counts reads or repairs rows itself.
