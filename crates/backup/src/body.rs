@@ -22,6 +22,8 @@ pub struct StatusBody {
     pub drill: Option<DrillBody>,
     /// The WAL archive.
     pub archive: ArchiveBody,
+    /// The warning that some hosts cannot read the newest backup; null if the store is shared.
+    pub unshared: Option<String>,
 }
 
 /// A backup that was restored to try it.

@@ -24,6 +24,7 @@ const POINT_INTERVAL: Duration = Duration::from_secs(300);
 pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
     let (mut checked_with, mut wanted) = (None, context.wanted.subscribe());
     loop {
+        let expected = context.status.lock().unlisted();
         let listed = list(&context, &mut checked_with).await;
         let error = listed.err().map(|error| format!("could not check the backups: {error:#}"));
         let previous = std::mem::replace(&mut context.status.lock().store_error, error.clone());
@@ -34,6 +35,7 @@ pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
+        check_sharing(&context, expected);
         if let Err(error) = create_due_point(&context).await {
             tracing::warn!("could not create an automatic restore point: {error:#}");
         }
@@ -77,6 +79,13 @@ async fn list(context: &BackupContext, checked_with: &mut Option<Arc<Keys>>) -> 
     }
     *checked_with = Some(keys);
     Ok(())
+}
+
+/// Records whether the listing has found the backup that another node had reported. Equal paths prove nothing.
+fn check_sharing(context: &BackupContext, expected: Option<OffsetDateTime>) {
+    let expected = expected.filter(|_| !context.sees_all_stores());
+    let mut status = context.status.lock();
+    status.lacks_backup = expected.is_some_and(|point_at| !status.has_listed(point_at));
 }
 
 /// Records the result of a listing that started when the newest known backup was that of `known_at`.

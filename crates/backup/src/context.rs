@@ -245,7 +245,7 @@ impl BackupContext {
         let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
         let hosts: BTreeSet<_> =
             state.present().map(|(_, member)| host(&member.addresses.peers)).collect();
-        self.config.store.contains("://") || hosts.len() <= 1
+        self.config.store.trim().trim_start_matches("file://").contains("://") || hosts.len() <= 1
     }
 
     /// Waits until the WAL of this node is archived through `lsn`, without the usual delay.
@@ -420,6 +420,7 @@ impl BackupContext {
         let wanted = self.wanted.borrow().unwrap_or(false);
         NodeReport {
             stored: status.stored.clone(),
+            lacks_backup: status.lacks_backup,
             running: status.running.as_ref().map(|running| running.body.clone()),
             failure: status.current_failure().cloned(),
             archive: ArchiveBody {
@@ -435,8 +436,8 @@ impl BackupContext {
 
     /// The state of the cluster, as of the last reports of the other nodes.
     pub(super) fn status(&self) -> StatusBody {
-        let own = self.report();
-        self.status.lock().body(&self.config, self.identity.node, &own)
+        let (own, state) = (self.report(), self.raft.state());
+        self.status.lock().body(&self.config, &state, self.identity.node, &own)
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {

@@ -58,7 +58,7 @@ pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
         attempt: None,
         has_substitute_since: None,
     };
-    let mut available = context.peers.others();
+    let (mut available, mut unlisted) = (context.peers.others(), None);
     loop {
         let _ = tokio::time::timeout(INTERVAL, context.listed.notified()).await;
         if available.iter().any(|node| !context.is_available(*node)) {
@@ -68,6 +68,11 @@ pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
         available = context.peers.others();
         available.retain(|node| context.is_available(*node));
         peer_calls::refresh(&context).await;
+        let previous = std::mem::replace(&mut unlisted, context.status.lock().unlisted());
+        if unlisted != previous && !context.sees_all_stores() {
+            // The listing shows whether the hosts share the store.
+            context.list_requested.notify_one();
+        }
         watch_archiver(&context);
         update_archiving(&context).await;
         context.update_metrics();

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::state::ClusterState;
 use time::OffsetDateTime;
 
 use super::body::{ArchiveBody, BackupBody, DrillBody, FailureBody, RunningBody, StatusBody};
@@ -28,6 +29,8 @@ pub(super) struct BackupStatus {
     pub(super) is_listed: bool,
     pub(super) stored: Option<NewestBackup>,
     pub(super) store_error: Option<String>,
+    /// Whether the last listing lacked a backup that another node had reported before that listing.
+    pub(super) lacks_backup: bool,
     pub(super) key_warning: Option<String>,
     /// Why this node's archive cannot be recovered to the present until another backup is taken.
     pub(super) gap: Option<String>,
@@ -73,6 +76,7 @@ pub(super) struct NodeReport {
     pub(super) running: Option<RunningBody>,
     pub(super) failure: Option<FailureBody>,
     pub(super) archive: ArchiveBody,
+    pub(super) lacks_backup: bool,
 }
 
 impl BackupStatus {
@@ -80,6 +84,38 @@ impl BackupStatus {
     pub(super) fn newest(&self) -> Option<&NewestBackup> {
         let reported = self.peers.values().filter_map(|peer| peer.stored.as_ref());
         reported.chain(&self.stored).max_by_key(|backup| backup.point_at)
+    }
+
+    /// The time of the newest backup, if this node has not found that backup in its own store.
+    pub(super) fn unlisted(&self) -> Option<OffsetDateTime> {
+        self.newest().map(|newest| newest.point_at).filter(|point_at| !self.has_listed(*point_at))
+    }
+
+    /// Whether this node's store has a backup of this time or later.
+    pub(super) fn has_listed(&self, point_at: OffsetDateTime) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.point_at >= point_at)
+    }
+
+    /// The warning that only some hosts can read the newest backup.
+    fn unshared(&self, state: &ClusterState, me: NodeId, own: &NodeReport) -> Option<String> {
+        let (newest, mut hosts, mut is_lacking) = (self.newest()?, Vec::new(), false);
+        for (node, member) in &state.members {
+            let report = if *node == me { Some(own) } else { self.peers.get(node) };
+            let Some(report) = report else { continue };
+            if report.stored.as_ref().is_some_and(|stored| stored.body.id == newest.body.id) {
+                let host = member.addresses.peers.rsplit_once(':').unwrap_or_default().0;
+                hosts.push(format!("{host} (node {node})"));
+            } else {
+                is_lacking |= report.lacks_backup;
+            }
+        }
+        (is_lacking && !hosts.is_empty()).then(|| {
+            format!(
+                "the backup store is not shared: the newest backup exists only on {}. Set backup.store to a bucket or \
+                 a directory that all hosts share",
+                hosts.join(", ")
+            )
+        })
     }
 
     /// This node's last failure, unless a backup that started later has succeeded.
@@ -116,7 +152,13 @@ impl BackupStatus {
     }
 
     /// The cluster-wide status, given the report of this node.
-    pub(super) fn body(&self, config: &Config, me: NodeId, own: &NodeReport) -> StatusBody {
+    pub(super) fn body(
+        &self,
+        config: &Config,
+        state: &ClusterState,
+        me: NodeId,
+        own: &NodeReport,
+    ) -> StatusBody {
         let reports = || self.peers.values().chain([own]);
         let archiver = self.newest().map(|newest| newest.source.0);
         let report =
@@ -125,6 +167,7 @@ impl BackupStatus {
         let failures = reports().filter_map(|report| report.failure.as_ref());
         StatusBody {
             store: config.store.clone(),
+            unshared: self.unshared(state, me, own),
             running: reports().rev().find_map(|report| report.running.clone()),
             last: self.newest().map(|newest| newest.body.clone()),
             failure: failures.max_by_key(|failure| &failure.at).cloned(),

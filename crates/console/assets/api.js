@@ -120,7 +120,7 @@ export function inDatabase(route, query = {}) {
 /**
  * @typedef {{status: string, postgres_version: number, addresses: {http: string, postgres: string}}} Member
  * @typedef {{members: Record<number, Member>, primary: ?number, epoch: number, paused: boolean,
- *   maintenance: Record<number, string>}} ClusterState
+ *   maintenance: Record<number, string>, labels?: Record<number, {zone: ?string, priority: number}>}} ClusterState
  * @typedef {{origin: number, state: string, detail: ?string, lag_ms: ?number, lag_bytes: ?number}} Stream
  * @typedef {{matrix: {node: number, lanes: ?Stream[]}[]}} Replication
  */

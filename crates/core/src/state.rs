@@ -295,7 +295,7 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the states differ only in their terms, DDL lock, shard map, databases, gaps, suspects and configuration.
+    /// Whether the states differ only in what the lease does not depend on, such as their terms and shard map.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
         *self
             == Self {
@@ -307,6 +307,7 @@ impl ClusterState {
                 databases: self.databases.clone(),
                 gaps: self.gaps.clone(),
                 suspects: self.suspects.clone(),
+                labels: self.labels.clone(),
                 ..other.clone()
             }
     }

@@ -75,7 +75,7 @@ async fn next(
     }
     let lost = if current.has_partial_node() { lost } else { &BTreeSet::new() };
     let version = SystemTime::UNIX_EPOCH.elapsed()?.as_micros() as i64;
-    let retargeted = current.retargeted(&members, lost, version);
+    let retargeted = current.retargeted(&members, &state.zones(), lost, version);
     if retargeted != *current {
         return Ok(Some(retargeted));
     }

@@ -13,7 +13,7 @@ import { badge, card, code, figures, note, problems, progress, table, time } fro
  * @typedef {{recoverable: Range[], gaps: Range[], problems: string[]}} Coverage
  * @typedef {{name: string, at: string}} Point
  * @typedef {{last: ?Backup, running: ?{phase: string, bytes: number, of_bytes: ?number}, failure: ?{reason: string},
- *   drill: ?{failure: ?string}, archive: {delay_seconds: ?number, problem: ?string}}} Status
+ *   drill: ?{failure: ?string}, archive: {delay_seconds: ?number, problem: ?string}, unshared?: ?string}} Status
  */
 
 /** These routes read the backup store. */
@@ -58,7 +58,7 @@ export function backupsPage() {
 }
 
 /** @type {(status: Status) => import("../dom.js").Child} */
-function summary({ last, running, failure, drill, archive }) {
+function summary({ last, running, failure, drill, archive, unshared }) {
   return [
     figures({
       "Last backup": last ? timestamp(last.point_at) : "None",
@@ -66,7 +66,7 @@ function summary({ last, running, failure, drill, archive }) {
       "Last restore test": !drill ? "None" : drill.failure ? "Failed" : "Passed",
     }),
     running && h("p", {}, running.of_bytes ? progress(running.bytes, running.of_bytes) : null, running.phase),
-    problems([failure?.reason, drill?.failure, archive.problem]),
+    problems([failure?.reason, drill?.failure, archive.problem, unshared]),
   ];
 }
 

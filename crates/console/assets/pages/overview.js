@@ -12,6 +12,7 @@ import { badge, card, figures, problems, streamTone, table } from "../widgets.js
 /** @typedef {{ready: boolean, checks: {name: string, reason: ?string}[], warnings: {text: string}[]}} Readiness */
 /** @typedef {Resource<Readiness> & {node: number}} NodeHealth */
 
+const DEFAULT_PRIORITY = 100;
 const [throughput, lag] = [new Series(), new Series()];
 /** @type {Map<number, {at: number, total: number, rate?: number, clients: number}>} */
 const routers = new Map();
@@ -21,7 +22,8 @@ export function overviewPage() {
   const nodes = readAll("/ready");
   const [state, streams, metrics] = [raft(), replication(), sampleRouters()];
   if (streams.data) lag.add(streams.at, Math.max(0, ...nodes.map(({ node }) => lagOf(node) ?? 0)));
-  const headers = ["Node", "State", "Role", "Server", "Version", "Clients", "Lag", "Actions"];
+  const labels = state.data?.state.labels ? ["Zone", "Priority"] : [];
+  const headers = ["Node", "State", "Role", ...labels, "Server", "Version", "Clients", "Lag", "Actions"];
   return [
     card("Cluster", [state], () => summary(nodes)),
     h(
@@ -161,6 +163,7 @@ function nodeRow(health) {
     `Node ${node}`,
     badge(...condition(health)),
     [node === state?.primary && "primary", node === leader && "Raft leader"].filter(Boolean).join(", ") || null,
+    ...(state?.labels ? [state.labels[node]?.zone, count(state.labels[node]?.priority ?? DEFAULT_PRIORITY)] : []),
     state?.members[node]?.addresses.postgres,
     version ? `${Math.floor(version / 10000)}.${version % 10000}` : null,
     count(routers.get(node)?.clients),

@@ -77,6 +77,11 @@ pub fn is_uniform(key: &str) -> bool {
     lists("failover.lease_ms tls.required", key)
 }
 
+/// Whether a key is set for each node individually, and is therefore not inherited by a joining node.
+pub fn is_individual(key: &str) -> bool {
+    lists("node.zone node.priority", key)
+}
+
 /// Whether 0, which means "no limit" for similar keys, would make the routers of all nodes refuse their clients.
 pub fn needs_positive_value(key: &str) -> bool {
     let limits = "clients_max connect_timeout_ms pool_size startup_bytes_max startup_timeout_ms startups_max";

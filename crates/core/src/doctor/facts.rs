@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::configuration::Rollback;
 use crate::ids::NodeId;
+use crate::zone::Zone;
 
 /// The observations of all members.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +17,8 @@ pub struct ClusterFacts {
     pub unreachable: BTreeMap<NodeId, String>,
     /// The offset of each clock from that of the examining node, less the measurement error.
     pub clock_offsets_ms: BTreeMap<NodeId, u64>,
+    /// The zone of each voting member.
+    pub zones: BTreeMap<NodeId, Option<Zone>>,
     /// Whether automatic failover is paused.
     pub paused: bool,
     /// The automatic rollback that changed the configuration last.

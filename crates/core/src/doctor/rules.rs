@@ -51,6 +51,7 @@ struct Report<'a> {
 pub fn examine(cluster: &ClusterFacts) -> Vec<Finding> {
     let mut report = Report { cluster, node: None, findings: Vec::new() };
     report.whole_cluster();
+    report.zones();
     for (id, error) in &cluster.unreachable {
         report.node = Some(*id);
         report.add(
@@ -165,6 +166,39 @@ impl Report<'_> {
             let command = set("backup.key_file FILE  # the same key on every host");
             self.add(Critical, "backups", "the nodes use different backup keys", &command);
         }
+    }
+
+    fn zones(&mut self) {
+        let voters = &self.cluster.zones;
+        if voters.values().all(Option::is_none) {
+            return;
+        }
+        for (id, zone) in voters {
+            self.node = Some(*id);
+            let (count, all) =
+                (voters.values().filter(|other| *other == zone).count(), voters.len());
+            match zone {
+                None => {
+                    let command = set(&format!("node.zone ZONE --node {id}"));
+                    self.add(
+                        Warning,
+                        "zones",
+                        "the node has no zone, unlike other nodes",
+                        &command,
+                    );
+                }
+                Some(zone) if count * 2 >= all => {
+                    let message = format!(
+                        "zone {zone} has {count} of {all} voters, so its failure leaves no majority"
+                    );
+                    let command =
+                        "synapsedb node join --token FILE --zone ZONE  # use at least three zones";
+                    self.add(Warning, "zones", &message, command);
+                }
+                Some(_) => {}
+            }
+        }
+        self.node = None;
     }
 
     fn security(&mut self, node: &NodeFacts) {
@@ -452,6 +486,21 @@ mod tests {
     #[test]
     fn the_recommended_setup_has_no_findings() {
         assert_eq!(examine(&production()), []);
+    }
+
+    #[test]
+    fn a_zone_with_half_of_the_voters_and_a_missing_zone_are_reported() {
+        let reported = |names: &str| -> Vec<u16> {
+            let zones = names.split(',').map(|name| name.parse().ok());
+            let zones = (1..=9).filter_map(NodeId::new).zip(zones).collect();
+            let findings = examine(&ClusterFacts { zones, ..production() });
+            findings.into_iter().flat_map(|found| found.nodes).map(NodeId::get).collect()
+        };
+        for names in [",,", "a,b,c", "a,a,b,b,c"] {
+            assert!(reported(names).is_empty(), "{names}");
+        }
+        assert_eq!(reported("a,b,a,c"), [1, 3]);
+        assert_eq!(reported("a,,c"), [2]);
     }
 
     #[test]

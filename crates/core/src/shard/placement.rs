@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::ShardSet;
+use super::{Shard, ShardSet};
 use crate::ids::{Incarnation, NodeId};
+use crate::zone::Zones;
 
 /// Shards by node.
 pub type Assignment = BTreeMap<NodeId, ShardSet>;
@@ -119,7 +120,13 @@ impl Placements {
 
     /// The placements with a target for these members, of which the `lost` ones get nothing. Changed tables are
     /// numbered from `version`. Nothing changes while a shard has no copy on the other members.
-    pub fn retargeted(&self, members: &Members, lost: &BTreeSet<NodeId>, version: i64) -> Self {
+    pub fn retargeted(
+        &self,
+        members: &Members,
+        zones: &Zones,
+        lost: &BTreeSet<NodeId>,
+        version: i64,
+    ) -> Self {
         let (mut usable, mut next) = (members.clone(), self.clone());
         usable.retain(|node, _| !lost.contains(node));
         if !self.missing(&usable).is_empty() {
@@ -130,7 +137,7 @@ impl Placements {
             (*node, if is_new { ShardSet::default() } else { self.target(*node, *incarnation) })
         });
         let replicas = self.0.values().filter_map(|table| table.replicas).max().unwrap_or(0);
-        let assignment = assign(current.collect(), replicas.into());
+        let assignment = assign(current.collect(), zones, replicas.into());
         for (table, version) in next.0.values_mut().zip(version..) {
             let replica = |(node, incarnation): (&NodeId, &Incarnation)| {
                 let known = table.replica(*node, *incarnation);
@@ -179,37 +186,97 @@ impl Placements {
     }
 }
 
-/// Changes an assignment as little as possible so that each shard has `replicas` nodes and the nodes have equal shares.
-fn assign(mut nodes: Assignment, replicas: usize) -> Assignment {
+/// Changes an assignment as little as possible so that each shard has `replicas` nodes, which are spread evenly over
+/// the zones. The shares of the nodes are as equal as that permits.
+fn assign(nodes: Assignment, zones: &Zones, replicas: usize) -> Assignment {
+    let mut planner = Planner { nodes, zones };
     for shard in ShardSet::ALL.iter() {
-        let (one, count) = (
-            ShardSet::from_iter([shard]),
-            nodes.values().filter(|set| set.contains(shard)).count(),
-        );
+        let count = planner.nodes.values().filter(|set| set.contains(shard)).count();
         for _ in count..replicas {
-            if let Some(set) =
-                nodes.values_mut().filter(|set| !set.contains(shard)).min_by_key(|set| set.len())
-            {
-                *set = set.with(one);
-            }
+            planner.transfer(shard, None, planner.best_candidate(shard));
         }
         for _ in replicas..count {
-            if let Some(set) =
-                nodes.values_mut().filter(|set| set.contains(shard)).max_by_key(|set| set.len())
-            {
-                *set = set.without(one);
-            }
+            planner.transfer(shard, planner.worst_replica(shard), None);
+        }
+        while let Some((from, to)) = planner.worst_replica(shard).zip(planner.best_candidate(shard))
+            && planner.copies_in_zone(from, shard) > planner.copies_in_zone(to, shard) + 1
+        {
+            planner.transfer(shard, Some(from), Some(to));
         }
     }
-    loop {
-        let mut sets: Vec<_> = nodes.values_mut().collect();
-        sets.sort_by_key(|set| set.len());
-        match &mut sets[..] {
-            [least, .., most] if most.len() > least.len() + 1 => {
-                let one = most.without(**least).iter().take(1).collect();
-                (**least, **most) = (least.with(one), most.without(one));
+    while let Some((shard, from, to)) = planner.balancing_transfer() {
+        planner.transfer(shard, Some(from), Some(to));
+    }
+    planner.nodes
+}
+
+/// An assignment in progress. A node without a zone counts as a separate zone.
+struct Planner<'a> {
+    nodes: Assignment,
+    zones: &'a Zones,
+}
+
+impl Planner<'_> {
+    fn is_same_zone(&self, one: NodeId, other: NodeId) -> bool {
+        one == other
+            || self.zones.get(&one).is_some_and(|zone| self.zones.get(&other) == Some(zone))
+    }
+
+    /// The number of replicas of a shard in the zone of a node.
+    fn copies_in_zone(&self, node: NodeId, shard: Shard) -> usize {
+        let stores = |node: &NodeId| self.nodes.get(node).is_some_and(|set| set.contains(shard));
+        match self.zones.get(&node) {
+            Some(own) => {
+                self.zones.iter().filter(|&(other, zone)| zone == own && stores(other)).count()
             }
-            _ => return nodes,
+            None => usize::from(stores(&node)),
+        }
+    }
+
+    /// The node that should receive the next replica of a shard.
+    fn best_candidate(&self, shard: Shard) -> Option<NodeId> {
+        let candidates = self.nodes.iter().filter(|(_, set)| !set.contains(shard));
+        Some(
+            *candidates
+                .min_by_key(|(node, set)| (self.copies_in_zone(**node, shard), set.len()))?
+                .0,
+        )
+    }
+
+    /// The node whose replica of a shard should be dropped first.
+    fn worst_replica(&self, shard: Shard) -> Option<NodeId> {
+        let replicas = self.nodes.iter().filter(|(_, set)| set.contains(shard));
+        Some(*replicas.max_by_key(|(node, set)| (self.copies_in_zone(**node, shard), set.len()))?.0)
+    }
+
+    /// A shard, source and destination that make the shares more equal without reducing the spread over zones.
+    fn balancing_transfer(&self) -> Option<(Shard, NodeId, NodeId)> {
+        let mut shares: Vec<(NodeId, ShardSet)> = self.nodes.clone().into_iter().collect();
+        shares.sort_by_key(|(_, set)| set.len());
+        for &(to, smaller) in &shares {
+            for &(from, larger) in
+                shares.iter().rev().take_while(|(_, set)| set.len() > smaller.len() + 1)
+            {
+                let keeps_spread = |shard: &Shard| {
+                    self.is_same_zone(from, to)
+                        || self.copies_in_zone(from, *shard) > self.copies_in_zone(to, *shard)
+                };
+                if let Some(shard) = larger.without(smaller).iter().find(keeps_spread) {
+                    return Some((shard, from, to));
+                }
+            }
+        }
+        None
+    }
+
+    fn transfer(&mut self, shard: Shard, from: Option<NodeId>, to: Option<NodeId>) {
+        let one = ShardSet::from_iter([shard]);
+        for (node, set) in &mut self.nodes {
+            if Some(*node) == from {
+                *set = set.without(one);
+            } else if Some(*node) == to {
+                *set = set.with(one);
+            }
         }
     }
 }
@@ -248,9 +315,13 @@ mod tests {
         )
     }
 
-    /// Takes all steps, during which every shard must stay readable.
     fn complete(placements: &Placements, members: &Members) -> Placements {
-        let mut next = placements.retargeted(members, &BTreeSet::new(), 1);
+        complete_in(placements, members, &Zones::new())
+    }
+
+    /// Takes all steps, during which every shard must stay readable.
+    fn complete_in(placements: &Placements, members: &Members, zones: &Zones) -> Placements {
+        let mut next = placements.retargeted(members, zones, &BTreeSet::new(), 1);
         for _ in 0..4 {
             let usable: Vec<_> =
                 members.iter().map(|(node, it)| (*node, next.usable(*node, *it))).collect();
@@ -258,7 +329,7 @@ mod tests {
                 cover(&usable, ShardSet::ALL).unwrap().values().map(|set| set.len()).sum::<usize>(),
                 64
             );
-            assert_eq!(next.retargeted(members, &BTreeSet::new(), 2), next);
+            assert_eq!(next.retargeted(members, zones, &BTreeSet::new(), 2), next);
             next = next.advanced(&members.keys().copied().collect());
         }
         assert_eq!(next.phase(), Phase::Complete);
@@ -301,9 +372,58 @@ mod tests {
         assert!(placed.stored(NodeId::new(1).unwrap(), Incarnation(2)).is_empty());
         assert_eq!(placed.missing(&members(3..=4)).len(), 32);
         assert_eq!(
-            placed.retargeted(&members(1..=4), &members(1..=2).into_keys().collect(), 9),
+            placed.retargeted(
+                &members(1..=4),
+                &Zones::new(),
+                &members(1..=2).into_keys().collect(),
+                9
+            ),
             placed
         );
         assert!(complete(&placed, &members(2..=4)).missing(&members(3..=4)).is_empty());
+    }
+
+    /// One letter for each node; `-` is a node without a zone.
+    fn zones(letters: &str) -> Zones {
+        let nodes = (1..=64).filter_map(NodeId::new).zip(letters.chars());
+        nodes
+            .filter(|(_, zone)| *zone != '-')
+            .map(|(node, zone)| (node, zone.to_string().parse().unwrap()))
+            .collect()
+    }
+
+    #[test]
+    fn every_shard_survives_the_loss_of_a_zone() {
+        for letters in ["aab", "aabb", "aabc", "aa--", "aabbcc", "abcabc", "aaaaab", "aaabbbccd"] {
+            let (all, zones) = (members(1..=u16::try_from(letters.len()).unwrap()), zones(letters));
+            for replicas in 2..=3 {
+                for before in [table(replicas), complete(&table(replicas), &all)] {
+                    let placed = complete_in(&before, &all, &zones);
+                    let copies: usize =
+                        placed.0["t"].nodes.values().map(|it| it.stored.len()).sum();
+                    assert_eq!(copies, 64 * usize::from(replicas));
+                    for lost in zones.values() {
+                        let mut survivors = all.clone();
+                        survivors.retain(|node, _| zones.get(node) != Some(lost));
+                        assert!(placed.missing(&survivors).is_empty(), "{letters} without {lost}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn spreading_copies_before_it_drops_and_balances_each_zone() {
+        let all = members(1..=3);
+        let before = complete(&table(2), &all);
+        for unchanged in ["abc", "aaa", "a--"] {
+            assert_eq!(before.retargeted(&all, &zones(unchanged), &BTreeSet::new(), 2), before);
+        }
+        let shares = |placements: &Placements| -> Vec<usize> {
+            placements.0["t"].nodes.values().map(|replica| replica.stored.len()).collect()
+        };
+        let copying = before.retargeted(&all, &zones("aab"), &BTreeSet::new(), 2);
+        assert_eq!((copying.phase(), shares(&copying)), (Phase::Copying, shares(&before)));
+        assert_eq!(shares(&complete_in(&before, &all, &zones("aab"))), [32, 32, 64]);
     }
 }

@@ -171,3 +171,18 @@ fn json_round_trips_and_no_number_out_of_range_is_read() {
     let wrong = json.replace("\"2\":", "\"10000\":");
     assert!(serde_json::from_str::<ClusterState>(&wrong).is_err());
 }
+
+#[test]
+fn labels_survive_registration_and_are_removed_with_the_member() {
+    let mut state = two_members();
+    let labels = Labels { zone: "a".parse().ok(), priority: 7 };
+    let set = Command::SetLabels { node: node(2), labels };
+    assert_eq!([state.apply(&set), state.apply(&set)], [Outcome::Applied, Outcome::Unchanged]);
+    assert_eq!(state.apply(&register(2, "b", 2, "73")), Outcome::Applied);
+    assert_eq!([state.priority(node(1)), state.priority(node(2))], [100, 7]);
+    assert!(state.is_outside_zone_of(node(2), node(1)));
+    assert!(!state.is_outside_zone_of(node(1), node(2)));
+    state.apply(&Command::RemoveMember { node: node(2) });
+    assert!(state.labels.is_empty());
+    assert_eq!(refuse(&mut state, &set), Refusal::RemovedMember { node: node(2) });
+}

@@ -14,7 +14,9 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres::{self, Mode};
 use synapsedb_core::configuration::{Configuration, Settings, key};
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::zone::Labels;
 use synapsedb_router as router;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::sources::Sources;
@@ -35,6 +37,8 @@ pub(crate) struct Agent {
     pub(super) initial: AgentConfig,
     /// The parameters that the managed server was given last.
     pub(super) parameters: Mutex<BTreeMap<String, String>>,
+    /// The zone and priority that were applied last.
+    pub(super) labels: watch::Sender<Labels>,
     /// Held while the cache or the server's files are changed. Contains the cluster settings that were applied last.
     pub(super) applied: tokio::sync::Mutex<Settings>,
     /// Why the configuration could not be applied.
@@ -65,6 +69,7 @@ impl Agent {
             router: router.clone(),
             file: file.to_owned(),
             parameters: Mutex::new(initial.postgres.settings.clone()),
+            labels: watch::Sender::new(initial.node.labels()),
             applied: initial.cluster_settings.clone().into(),
             error: Mutex::default(),
             started: CancellationToken::new(),
@@ -114,6 +119,9 @@ impl Agent {
         let mut config =
             AgentConfig { router: self.router.active_config(), ..self.initial.clone() };
         config.postgres.settings.clone_from(&self.parameters.lock());
+        let Labels { zone, priority } = self.labels.borrow().clone();
+        config.node.zone = zone.as_ref().map(ToString::to_string).unwrap_or_default();
+        config.node.priority = priority;
         config
     }
 

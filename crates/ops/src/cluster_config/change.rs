@@ -16,7 +16,7 @@ use synapsedb_core::state::{Command, Outcome};
 
 use super::agent::{Agent, key_fingerprint};
 use super::body::{ConfigChange, NodeConfigBody};
-use super::{auto_conf, report, task};
+use super::{auto_conf, labels, report, task};
 use crate::config::{AgentConfig, flat, host_rules, validate_for_restart};
 
 const VALIDATE: &str = "config.validate";
@@ -132,6 +132,10 @@ fn literal(node: Option<NodeId>, name: &str, value: &serde_json::Value) -> Resul
         bail!(refusal);
     }
     ensure!(node.is_none() || !key::is_uniform(&key), "all nodes must have the same value");
+    ensure!(
+        node.is_some() || !key::is_individual(&key),
+        "each node has its own value; specify --node"
+    );
     let literal = flat::literal(name, &toml::Value::try_from(value)?)?;
     ensure!(literal != "0" || !key::needs_positive_value(&key), "0 would refuse all clients");
     Ok(literal)
@@ -272,5 +276,7 @@ async fn apply(agent: Arc<Agent>, (version, keys): (u64, Vec<String>)) -> Result
         .await
         .map(drop)?;
     task::reconcile(&agent, &keys).await;
+    // The background task retries and reports a failure.
+    labels::publish(&agent).await.ok();
     report::status(agent, ()).await
 }

@@ -4,8 +4,8 @@
 //! **Runs on:** every node. **Invariant:** a setting is on disk in the node's cache before it is applied, and its
 //! previous value is kept until the node has run with the new one.
 //!
-//! **Layers:** `body` · `server` ← `agent` · `text` ← `auto_conf` · `report` ← `backup_preflight` · `task` ← `change`
-//! ← `api`
+//! **Layers:** `body` · `server` ← `agent` · `text` ← `auto_conf` · `labels` · `report` ← `backup_preflight` · `task`
+//! ← `change` ← `api`
 
 mod agent;
 mod api;
@@ -13,6 +13,7 @@ mod auto_conf;
 mod backup_preflight;
 pub mod body;
 mod change;
+mod labels;
 mod report;
 mod server;
 mod task;
@@ -82,6 +83,7 @@ pub fn new(
     let (applying, warning) = (agent.clone(), agent.clone());
     Ok(Component::new(Handle(agent.clone()))
         .with_task("configuration", |stop| task::run(applying, stop))
+        .with_loop("zone and priority", labels::run(agent.clone()))
         .with_warnings("configuration", move || warning.warnings())
         .with_routes(Port::Raft, api::routes(agent), api::Document::openapi()))
 }

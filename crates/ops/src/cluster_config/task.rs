@@ -157,7 +157,7 @@ async fn apply(agent: &Arc<Agent>, retry: &[String]) -> Result<()> {
     let usable = cache.rollout.usable(&desired);
     if usable != *applied {
         let settings = usable.clone();
-        agent.blocking(move |agent| write_parameters(agent, &settings)).await?;
+        agent.blocking(move |agent| apply_settings(agent, &settings)).await?;
         agent.router.reload().await?;
         tracing::info!(version = cache.configuration.version, "applied the cluster configuration");
         *applied = usable;
@@ -171,8 +171,9 @@ async fn apply(agent: &Arc<Agent>, retry: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn write_parameters(agent: &Agent, settings: &Settings) -> Result<()> {
+fn apply_settings(agent: &Agent, settings: &Settings) -> Result<()> {
     let next = agent.load(settings)?;
+    agent.labels.send_replace(next.node.labels());
     if !agent.is_attached() && *agent.parameters.lock() != next.postgres.settings {
         // An invalid edit of the node's file must not reach the server.
         validate_for_restart(&next)?;

@@ -8,6 +8,7 @@ use synapsedb_cluster::postgres::{self, Mode};
 use synapsedb_cluster::{peers, raft};
 use synapsedb_core::hba::Rules;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::zone::Zone;
 use synapsedb_replication::{self as replication, DurabilityConfig};
 
 use super::AgentConfig;
@@ -45,6 +46,11 @@ pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &m
     );
     if !config.node.data_dir.is_absolute() {
         check.refuse("node.data_dir", "is not an absolute path; write it with a leading /");
+    }
+    if !config.node.zone.is_empty()
+        && let Err(error) = config.node.zone.parse::<Zone>()
+    {
+        check.refuse("node.zone", error.to_string());
     }
     if config.cluster.id.is_nil() {
         check.refuse("cluster.id", "is the nil UUID; every cluster needs a unique ID");

@@ -43,6 +43,7 @@ impl Inheritance {
                 .filter(|(key, _)| sources.variable_of(key).is_some()),
         );
         local.retain(|key, _| matches!(key::scope(key), Scope::Cluster | Scope::File(_)));
+        local.retain(|key, _| !key::is_individual(key));
         // Relative paths of certificates refer to the data directory, which is copied too.
         local.extend(sources.in_file().remove_entry("postgres.settings.ssl"));
         let configuration = Cache::read(&config.node.data_dir)?.configuration;

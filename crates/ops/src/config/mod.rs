@@ -25,6 +25,7 @@ use synapsedb_cluster::{gossip, http, peers, postgres, raft, tls};
 use synapsedb_core::configuration::Settings;
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::zone::{DEFAULT_PRIORITY, Labels};
 use synapsedb_ha::failover;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
@@ -112,6 +113,17 @@ pub struct Node {
     pub log_bytes_max: u64,
     /// The number of rotated files that are kept of each log.
     pub log_files_kept: u32,
+    /// The zone of the node; empty for none.
+    pub zone: String,
+    /// Failover prefers the node with the highest value.
+    pub priority: u8,
+}
+
+impl Node {
+    /// The zone and the priority, which were validated when the configuration was read.
+    pub(crate) fn labels(&self) -> Labels {
+        Labels { zone: self.zone.parse().ok(), priority: self.priority }
+    }
 }
 
 impl Default for Node {
@@ -123,6 +135,8 @@ impl Default for Node {
             stop_timeout_ms: 45_000,
             log_bytes_max: 16 << 20,
             log_files_kept: 5,
+            zone: String::new(),
+            priority: DEFAULT_PRIORITY,
         }
     }
 }

@@ -45,6 +45,9 @@ pub(super) async fn of_cluster(agent: &Arc<Agent>, warnings: Warnings) -> Cluste
     let state = agent.cluster.raft.state();
     let rollback = state.configuration.rollback.clone();
     let mut facts = ClusterFacts { paused: state.paused, rollback, ..ClusterFacts::default() };
+    for (node, _) in state.present().filter(|(_, member)| !member.is_unfinished_join()) {
+        facts.zones.insert(node, state.zone(node).cloned());
+    }
     for (node, response) in agent.call_all(FACTS, (), |agent, ()| of_node(agent, warnings)).await {
         match response {
             Ok(observed) => drop(facts.nodes.insert(node, observed)),

@@ -10,6 +10,7 @@ use synapsedb_cluster::postgres::settings;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::placement::{Members, Placements};
+use synapsedb_core::zone::Zones;
 use synapsedb_pg::Config;
 use synapsedb_pg::client::{self, Client};
 use synapsedb_replication::seed::{self, ServerDatabase};
@@ -68,7 +69,8 @@ async fn restore_database(
             "the other nodes do not know that node {} was reseeded; restore into a new cluster",
             identity.node
         );
-        placements = placements.retargeted(members, &BTreeSet::new(), 1);
+        // Every host must compute the same placement. The primary spreads it once the nodes have published their zones.
+        placements = placements.retargeted(members, &Zones::new(), &BTreeSet::new(), 1);
         let replicas = placements.0.values_mut().flat_map(|table| table.nodes.values_mut());
         replicas.for_each(|replica| replica.stored = replica.target);
         let own = placements.0.values().filter_map(|table| table.nodes.get(&identity.node));

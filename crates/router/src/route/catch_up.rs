@@ -81,7 +81,10 @@ pub(crate) async fn find(
             },
         };
         match next {
-            Some(Ok(address)) => return Ok(address),
+            Some(Ok(address)) => {
+                routes.record_fallback(first, address.node);
+                return Ok(address);
+            }
             Some(Err(why)) => lacking.push(why),
             None => {
                 lacking.sort();

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use synapsedb_cluster::gossip::MemberState;
 use synapsedb_core::ids::NodeId;
@@ -42,6 +43,9 @@ pub(crate) mod write_pause;
 
 /// A node that was not heard for so long counts as silent.
 const HEARD_WITHIN_MS: u64 = 500;
+/// How long sessions stay in another zone after the local zone was too far behind for a read. Each attempt to return
+/// delays a transaction.
+const ZONE_RETURN_DELAY: Duration = Duration::from_secs(1);
 
 /// Where the transactions of one worker may go.
 pub(crate) struct Routes {
@@ -53,6 +57,8 @@ pub(crate) struct Routes {
     pollers: PositionPollers,
     /// For sessions that wait at other nodes.
     waits: Semaphore,
+    /// When a read last went to another zone because the local zone had not caught up.
+    left_zone_at: Cell<Option<Instant>>,
 }
 
 /// The nodes that can currently serve transactions.
@@ -70,6 +76,8 @@ struct Reader {
     address: Rc<Address>,
     lent: Rc<Cell<u64>>,
     homed: Rc<Cell<u64>>,
+    /// Whether this agent has a zone, and the node is outside that zone.
+    is_remote: bool,
 }
 
 impl Routes {
@@ -88,6 +96,7 @@ impl Routes {
             homed: RefCell::default(),
             pollers: PositionPollers::default(),
             waits: Semaphore::new(catch_up::WAITS_MAX),
+            left_zone_at: Cell::new(None),
         };
         routes.reroute();
         routes
@@ -108,7 +117,8 @@ impl Routes {
 
     /// The node for a transaction that begins now. A session stays where it has read before, if that may be; others
     /// go to the node with the fewest transactions of this worker, and on a tie to that with the fewest sessions. The
-    /// agent's own is nearer: another one must have less than half as many.
+    /// agent's own is nearer: another one must have less than half as many. Nodes in other zones are used only
+    /// while no node in the agent's zone is usable.
     pub(crate) fn pick(
         &self,
         endpoint: Endpoint,
@@ -135,12 +145,20 @@ impl Routes {
         let is_sound = |reader: &&Reader| self.check_sound(reading, reader.address.node).is_ok();
         let lags = |reader: &Reader| table.lagging.contains(&reading.database, reader.address.node);
         let is_home = |reader: &Reader| Some(reader.address.node) == reading.home;
+        let can_return_to_zone = || {
+            readers.iter().any(|reader| {
+                !reader.is_remote
+                    && is_sound(&reader)
+                    && !lags(reader)
+                    && self.servers.passage(reader.address.node) == BreakerState::Closed
+            }) && self.left_zone_at.get().is_none_or(|at| at.elapsed() >= ZONE_RETURN_DELAY)
+        };
         if (reading.consistency.keeps_home() || reading.listens)
             && !reading.leaves
             && !reading.roams
             && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_sound)
             // What it listens to is heard there and nowhere else.
-            && (!lags(home) || reading.listens)
+            && (reading.listens || !(lags(home) || home.is_remote && can_return_to_zone()))
             && self.servers.passage(home.address.node) == BreakerState::Closed
         {
             return Ok(Rc::clone(&home.address));
@@ -153,6 +171,7 @@ impl Routes {
                 self.servers.passage(reader.address.node),
                 behind,
                 left,
+                reader.is_remote,
                 reader.lent.get() / nearness,
                 reader.homed.get() / nearness,
             )
@@ -200,6 +219,15 @@ impl Routes {
         });
         others.sort_by_key(|reader| (reader.lent.get(), reader.homed.get()));
         others.into_iter().map(|reader| Rc::clone(&reader.address)).collect()
+    }
+
+    /// Records that `chosen` caught up with a read before the `preferred` node did.
+    fn record_fallback(&self, preferred: NodeId, chosen: NodeId) {
+        let is_remote =
+            |node| self.cluster.state.borrow().is_outside_zone_of(self.cluster.own, node);
+        if is_remote(chosen) && !is_remote(preferred) {
+            self.left_zone_at.set(Some(Instant::now()));
+        }
     }
 
     /// The number of this worker's sessions whose home a node is.
@@ -364,6 +392,7 @@ impl Routes {
                 address: address(target),
                 lent: self.servers.lent(target.node),
                 homed: self.homed(target.node),
+                is_remote: state.is_outside_zone_of(cluster.own, target.node),
             };
             targets.iter().map(reader).collect()
         });

@@ -233,7 +233,9 @@ pub(super) async fn choose(
             || state.gaps.get(*node, agent.database).is_none()
                 && state.suspects.get(*node, agent.database).is_none()
     });
-    replicas.sort_by_key(|(node, _)| is_preferred(node));
+    replicas.sort_by_key(|(node, _)| {
+        (is_preferred(node), !state.is_outside_zone_of(agent.node, *node))
+    });
     let mut writers = replicas.clone();
     writers.retain(|(node, _)| state.is_writer(agent.database, *node));
     cover(&writers, shards).or_else(|_| cover(&replicas, shards)).map_err(|missing| {
