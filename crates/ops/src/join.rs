@@ -29,6 +29,8 @@ pub struct Join {
     pub store: Option<synapsedb_backup::Config>,
     /// The timeout of each wait for other nodes.
     pub timeout: Duration,
+    /// The zone and priority of the new node.
+    pub labels: layout::LabelOptions,
 }
 
 /// Creates the secret token with which `host` joins. The default source is the first node of this host.
@@ -61,6 +63,7 @@ impl Join {
         let source = agents.source(&state, source, id, progress)?.id;
         let grown = layout::prepare_node(cluster, id, source)?;
         let node = grown.node(id.get())?;
+        self.labels.write(&grown, &[id])?;
         let join = || {
             // A node that is catching up has its data already.
             if supervisor::running_agent(&grown, node).is_none() {
@@ -99,6 +102,7 @@ impl Join {
              Remove {}, and join with a new token",
             cluster.data.display()
         );
+        self.labels.write(cluster, &[id])?;
         progress.report(&format!("Joining as node {id}"));
         let join = || {
             if !is_seeded {

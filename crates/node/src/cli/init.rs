@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use synapsedb_cluster::postgres::DEFAULT_PASSWORD;
+use synapsedb_core::zone::Zone;
 use synapsedb_ops::layout::{self, Cluster, Host, Options};
 
 use super::DataDir;
@@ -21,6 +22,12 @@ pub(super) struct LayoutArguments {
     /// Number of nodes in a new cluster, 1 to 16 [default: 3]
     #[arg(long, value_name = "N")]
     pub(super) nodes: Option<u16>,
+    /// Zone of the nodes: one name, or a comma-separated list with one name per node
+    #[arg(long = "zone", value_name = "NAME", value_delimiter = ',')]
+    zones: Vec<Zone>,
+    /// Failover priority, 0 to 255; the highest is preferred. One value, or one per node [default: 100]
+    #[arg(long = "priority", value_name = "N", value_delimiter = ',')]
+    priorities: Vec<u8>,
     /// Number the ports of a new cluster from this base instead of using the default ports
     #[arg(long, value_name = "PORT")]
     port_base: Option<u16>,
@@ -97,6 +104,13 @@ impl LayoutArguments {
             bin_dir: bin_dir.or_else(|| known.and_then(|cluster| cluster.bin_dir.clone())),
             password,
         };
-        Ok((layout::init(&options)?, found.is_none()))
+        let labels =
+            layout::LabelOptions { zones: self.zones.clone(), priorities: self.priorities.clone() };
+        if known.is_none() {
+            labels.check(options.nodes.into())?;
+        }
+        let cluster = layout::init(&options)?;
+        labels.write_all(&cluster)?;
+        Ok((cluster, found.is_none()))
     }
 }

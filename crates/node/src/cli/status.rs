@@ -6,6 +6,7 @@ use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
 use synapsedb_cluster::component::LAG_WARNING;
+use synapsedb_core::zone::Labels;
 use synapsedb_external::LinkBody;
 use synapsedb_ops::client::health::{get, lag_warning, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
@@ -32,6 +33,8 @@ pub(super) struct Report {
     pub(super) verdict: Verdict,
     /// What is wrong, a sentence each.
     pub(super) reasons: Vec<String>,
+    /// Risks that do not affect the verdict.
+    pub(super) warnings: Vec<String>,
     /// What the operator can do about the problems.
     pub(super) hints: Vec<String>,
     pub(super) data: String,
@@ -54,6 +57,9 @@ pub(super) struct Report {
 #[derive(Debug, Serialize)]
 pub(super) struct NodeReport {
     pub(super) id: u16,
+    /// The zone and priority in the cluster state.
+    #[serde(flatten)]
+    pub(super) labels: Labels,
     /// The agent's pid, if it runs.
     pub(super) agent_pid: Option<u32>,
     /// Whether it answers HTTP.
@@ -128,6 +134,7 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
     let is_ready = matches!(ready, Ok((200, _)));
     NodeReport {
         id: node.id.get(),
+        labels: Labels::default(),
         agent_pid: process.map(|process| process.pid()),
         answers,
         ready: is_ready,
@@ -210,6 +217,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
     for (node, seen) in nodes.iter_mut().zip(seen) {
         node.gossip = seen;
     }
+    add_labels(&mut nodes);
     let mut reasons: Vec<String> = nodes
         .iter()
         .filter_map(|node| Some(format!("node {}: {}", node.id, node.reason.as_ref()?)))
@@ -236,6 +244,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
     Report {
         verdict,
         reasons,
+        warnings: nodes.iter().find_map(unshared_backups).into_iter().collect(),
         hints: hints::collect(cluster, &nodes),
         data: cluster.data.display().to_string(),
         cluster_id: cluster.cluster_id.to_string(),
@@ -250,6 +259,21 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         links: links(cluster, &nodes).unwrap_or_default(),
         nodes,
     }
+}
+
+/// Takes the labels from the most recent cluster state, which also covers the nodes that are down.
+fn add_labels(nodes: &mut [NodeReport]) {
+    let responses = nodes.iter().filter_map(|node| node.raft.as_ref());
+    let newest = responses.max_by_key(|raft| number(raft, &["applied_index"]));
+    let labels = newest.map(|raft| raft["state"]["labels"].clone()).unwrap_or_default();
+    for node in nodes {
+        node.labels =
+            serde_json::from_value(labels[node.id.to_string()].clone()).unwrap_or_default();
+    }
+}
+
+fn unshared_backups(node: &NodeReport) -> Option<String> {
+    component(node.status.as_ref()?, "backup")?["unshared"].as_str().map(str::to_owned)
 }
 
 fn verification(nodes: &[NodeReport]) -> Option<Value> {

@@ -1,6 +1,7 @@
 //! Renders the output of `synapsedb status` as a table that fits on one screen.
 
 use comfy_table::{Cell, Color, Table};
+use synapsedb_core::zone::Labels;
 
 use super::status::{NodeReport, Report, Verdict};
 
@@ -42,6 +43,7 @@ pub(super) fn render(report: &Report) -> String {
             node.id
         ));
     }
+    lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")
 }
@@ -65,11 +67,20 @@ fn verification(state: &serde_json::Value) -> String {
 fn nodes(report: &Report) -> Table {
     let mut table = Table::new();
     table.load_style(comfy_table::presets::NOTHING);
-    table.set_header([
-        "NODE", "AGENT", "READY", "POSTGRES", "PORT", "HTTP", "ROLE", "GOSSIP", "LAG MAX",
-    ]);
+    let mut header =
+        vec!["NODE", "AGENT", "READY", "POSTGRES", "PORT", "HTTP", "ROLE", "GOSSIP", "LAG MAX"];
+    let has_labels = report.nodes.iter().any(|node| node.labels != Labels::default());
+    if has_labels {
+        header.extend(["ZONE", "PRIORITY"]);
+    }
+    table.set_header(header);
     for node in &report.nodes {
-        table.add_row(row(report, node));
+        let mut cells = row(report, node);
+        if has_labels {
+            cells.push(node.labels.zone.as_ref().map_or_else(|| Cell::new("-"), Cell::new));
+            cells.push(Cell::new(node.labels.priority));
+        }
+        table.add_row(cells);
     }
     table
 }

@@ -9,6 +9,7 @@ mod agent_toml;
 pub(crate) mod config_cache;
 mod create;
 mod hosts;
+mod labels;
 mod node_files;
 pub mod ports;
 mod token;
@@ -24,6 +25,7 @@ use synapsedb_core::state::{ClusterState, MemberStatus};
 
 pub use create::init;
 pub use hosts::{Host, InvalidHost};
+pub use labels::LabelOptions;
 pub use node_files::{identity, prepare_node, save, write_bin_dir, write_identity, write_members};
 pub use ports::Ports;
 pub use token::{AcceptedToken, accept_token, create_token};

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use synapsedb_core::zone::Zone;
 use synapsedb_ops::join::Join;
 use synapsedb_ops::layout::{self, Cluster};
 
@@ -27,6 +28,12 @@ pub(in crate::cli) struct Arguments {
     /// With --token: do not start the node, so that systemd or a container can run `synapsedb up`
     #[arg(long, requires = "token")]
     no_start: bool,
+    /// Zone of the new node
+    #[arg(long, value_name = "NAME")]
+    zone: Option<Zone>,
+    /// Failover priority of the new node, 0 to 255; the highest is preferred [default: 100]
+    #[arg(long, value_name = "N")]
+    priority: Option<u8>,
     #[command(flatten)]
     stored: StoreArguments,
     #[command(flatten)]
@@ -35,7 +42,11 @@ pub(in crate::cli) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let data = arguments.data.path()?;
-    let join = Join { store: arguments.stored.config()?, timeout: arguments.timeout.get() };
+    let labels = layout::LabelOptions {
+        zones: arguments.zone.iter().cloned().collect(),
+        priorities: arguments.priority.into_iter().collect(),
+    };
+    let join = Join { labels, store: arguments.stored.config()?, timeout: arguments.timeout.get() };
     let token = arguments.token.as_deref().map(read).transpose()?;
     let start = (!arguments.no_start).then_some(|cluster: &Cluster| up::detach(cluster).map(drop));
     print_line(Progress::during("Contacting the cluster", |progress| match token {
