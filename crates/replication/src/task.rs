@@ -480,6 +480,7 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
             quarantine::holds(recent, &client),
             rewrites::open(&client),
         )?;
+        let durable = without_unconfirmed(recent, &durable);
         writes.repeat_if(
             held || !rewrites.is_empty()
                 || visible.iter().any(|(origin, lsn)| durable.get(origin) < lsn),
@@ -507,6 +508,20 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
             publish_facts(recent, wal_lsn);
         }
     }
+}
+
+/// Limits the server's durable positions to those that the apply workers have confirmed. After a failed commit, the
+/// server reports a transaction that the spools must still retain.
+fn without_unconfirmed(recent: &RecentWrites, durable: &VersionVector) -> VersionVector {
+    let confirmed = recent.node.applied.visible();
+    let may_include_abort = apply::aborts_advance_progress(&recent.node);
+    let limit = |(origin, lsn): (NodeId, Lsn)| {
+        let has_worker = origin != recent.node.identity.node
+            && recent.spools.get(origin).is_some()
+            && confirmed.get(origin) > Lsn::ZERO;
+        (origin, if may_include_abort && has_worker { lsn.min(confirmed.get(origin)) } else { lsn })
+    };
+    durable.iter().map(limit).collect()
 }
 
 fn publish_facts(recent: &RecentWrites, wal_lsn: Lsn) {

@@ -95,6 +95,10 @@ impl FastPath {
         if let Some(&Header { commit_lsn, commit_time, .. }) = pipeline.input.header() {
             pipeline.input.close();
             let ran_owner_code = pipeline.session.finish_owner_code()?;
+            if ran_owner_code {
+                // An error during the commit would end the session instead of leading to the slow path.
+                pipeline.session.queue("set constraints all immediate", &[])?;
+            }
             let which = [commit_lsn.0.to_be_bytes(), commit_time.0.to_be_bytes()];
             let [lsn, time] = which.each_ref().map(|binary| Parameter::Binary(binary));
             if !self.has_checked_order {

@@ -2,8 +2,8 @@
 //!
 //! *The server can report too much.* From PostgreSQL 16 on, a transaction that aborts after
 //! `pg_replication_origin_xact_setup` advances its origin's progress as if it had committed
-//! (`RecordTransactionAbort`). Apply workers call that function last, so this happens only if the session is
-//! terminated between the call and the commit, for example by a server shutdown. Trusting such progress would skip the
+//! (`RecordTransactionAbort`). Apply workers call that function last, and any error between the call and the
+//! commit ends their session, so only the last transaction can be affected. Trusting such progress would skip the
 //! transaction permanently. The agent therefore records the progress that it has verified, and searches the commits
 //! since that record for any later transaction ([`synapsedb_core::progress`]).
 //!

@@ -143,7 +143,8 @@ impl<'a> ApplyWorker<'a> {
         self.apply_row_by_row(None).await
     }
 
-    /// Abandons the transactions in flight, and returns to the first transaction that was not applied.
+    /// Abandons the transactions in flight, and returns to the first transaction that was not applied. The
+    /// session's progress is exact, because a failed commit would have ended the session.
     async fn recover(&mut self) -> ApplyResult<()> {
         let unprepared = self.pipeline.abort().await?;
         self.runs.abort(&unprepared);

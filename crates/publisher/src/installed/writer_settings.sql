@@ -163,6 +163,9 @@ begin
     end if;
     perform set_config('synapsedb.in_owner_block', 'on', true);
     perform from synapsedb.as_owner_with(names, 'do ' || quote_literal(block), null, false, false, null, settings) as r (n bigint);
+    -- An error during the commit would end the session. A commit with NOTIFY can wait longer than a group's lock timeout.
+    set constraints all immediate;
+    set local lock_timeout to default;
 end
 $block$;
 

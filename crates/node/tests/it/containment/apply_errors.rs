@@ -5,7 +5,7 @@ use synapsedb_dev::eventually;
 use super::{await_rows, roles};
 use crate::NOTICED;
 use crate::bad_input::only_here;
-use crate::orphans::bank::{Bank, deposit};
+use crate::orphans::bank::{Bank, Stalled, deposit, waiting_session};
 
 const QUARANTINED: &str = "select sqlstate, count(*) from synapsedb.quarantine group by 1";
 
@@ -90,4 +90,48 @@ async fn saved_outer_join_with_nulls_in_not_null_domains_causes_no_gap() {
         assert_eq!(node.server().sqlstate("select null::office").await, "23502");
         assert_eq!(node.server().sqlstate("select null::code").await, "23514");
     }
+}
+
+/// From PostgreSQL 16 on, a failed commit advances the replication origin.
+#[tokio::test(flavor = "multi_thread")]
+async fn transaction_whose_commit_fails_is_not_skipped() {
+    let Some(cluster) = crate::cluster_on_18(2, |_| {}).await else { return };
+    crate::failover::pause(&cluster).await;
+    let (origin, replica) = (cluster.node(1), cluster.node(2));
+    origin
+        .sql(
+            "create table item (id int primary key);
+            create table note (item int references item initially deferred);
+            create function on_item() returns trigger language plpgsql as 'begin notify items; return null; end';
+            create trigger on_item after insert on item for each row execute function on_item();
+            alter table item enable replica trigger on_item",
+        )
+        .await;
+    origin.sql("insert into item values (1)").await;
+    let items = "select id from item order by id";
+    cluster.all_show(items, &["1"]).await;
+
+    // A commit with NOTIFY blocks all other such commits while it waits for its quorum.
+    let stalled = Stalled::new(replica).await;
+    let blocker =
+        replica.sql("set synchronous_commit = on; insert into note values (1); notify items");
+    let cancel = async {
+        waiting_session(replica, "wait_event = 'SyncRep'").await;
+        origin.sql("insert into item values (2)").await;
+        let committing = "application_name = 'synapsedb apply 1' and wait_event = 'object'";
+        let pid = waiting_session(replica, committing).await;
+        replica.agent_server().sql(&format!("select pg_cancel_backend({pid})")).await;
+        origin.sql("insert into item values (3)").await;
+        stalled.resume();
+    };
+    tokio::join!(blocker, cancel);
+    cluster.all_show(items, &["1", "2", "3"]).await;
+
+    // An ordinary deferred constraint would fail at every commit.
+    let violation = "alter function public.on_item() owner to current_user;
+        create or replace function public.on_item() returns trigger language plpgsql security definer
+        set session_replication_role = origin as 'begin insert into public.note values (0); return null; end'";
+    only_here(replica, violation).await;
+    origin.sql("insert into item values (4)").await;
+    await_rows(replica.server(), QUARANTINED, &["23503|1"]).await;
 }
