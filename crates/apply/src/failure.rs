@@ -2,17 +2,13 @@
 
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::wire::backend::ServerError;
-use synapsedb_replica::server_errors::{AWAITS_DDL, is_transient};
+use synapsedb_replica::server_errors::{AWAITS_DDL, is_local_condition, is_transient};
 
 /// The SQLSTATE with which a statement aborts its transaction if it does not find the expected row.
 pub(crate) const UNMET: &str = "SY001";
 
 /// The SQLSTATE of a statement that timed out or was canceled.
 pub(crate) const CANCELED: &str = "57014";
-
-/// The routines that report an error of a foreign server or of procedural code, which can have any SQLSTATE.
-const RELAYING_ROUTINES: [&str; 5] =
-    ["exec_stmt_raise", "pgfdw_report", "dblink_res_", "PLy_", "throw_tcl_error"];
 
 /// A transaction that could not be applied. No part of it, and no later transaction, was committed.
 #[derive(Debug)]
@@ -59,18 +55,14 @@ impl Failure {
         self.sqlstate().is_some_and(|code| is_transient(code) && !is_missing(code))
     }
 
-    /// Whether the cause is a condition of this node that quarantine must not hide, however long it lasts: a lock,
-    /// pending DDL, a cancellation, a shutdown, or a lack of disk space, memory or working I/O.
+    pub(crate) fn server_error(&self) -> Option<&ServerError> {
+        let Cause::Server(error) = &self.cause else { return None };
+        Some(error.as_ref())
+    }
+
+    /// See [`is_local_condition`].
     pub(crate) fn is_local_condition(&self) -> bool {
-        let Cause::Server(error) = &self.cause else { return false };
-        let routine = error.routine.as_deref().unwrap_or_default();
-        let function = error.context.as_deref().and_then(|context| context.lines().next());
-        let is_ours = routine == "exec_stmt_raise"
-            && function.is_some_and(|line| line.contains("synapsedb."));
-        let is_relayed = !is_ours && RELAYING_ROUTINES.iter().any(|name| routine.starts_with(name));
-        let is_lock = matches!(error.sqlstate.as_str(), "40001" | "40P01" | "55P03" | CANCELED);
-        let is_resource = matches!(error.sqlstate.as_str(), "53000" | "53100" | "53200" | "58030");
-        error.is_fatal() || error.sqlstate == AWAITS_DDL || (is_lock || is_resource) && !is_relayed
+        self.server_error().is_some_and(is_local_condition)
     }
 
     /// Whether a row differed from the version that its writer had seen, or a key was in use.

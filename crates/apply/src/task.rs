@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::retry_limit::RetryLimit;
 use synapsedb_replica::this_node::background_ddl::StatementKey;
 use synapsedb_replica::this_node::timing;
 use synapsedb_spool::SpoolError;
@@ -13,7 +14,6 @@ use tokio::sync::watch;
 
 use crate::failure::Failure;
 use crate::pipeline::blockers::{BlockerWatch, Waiter};
-use crate::pipeline::retry_limit::RetryLimit;
 use crate::progress::{record_periodically, settle_progress};
 use crate::source::Source;
 use crate::worker::ApplyWorker;

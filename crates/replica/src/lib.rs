@@ -3,7 +3,8 @@
 //! prepares the database for replication.
 //!
 //! **Layers:** `catalog_writes` ← `installed` · `installation` · `queries` · `server_errors` · `placement` ·
-//! `user_message` · `writer_settings` · `config` ← `this_node` ← `global` ← `terms` ← `recent` ← `guard` ← `bootstrap`
+//! `user_message` · `writer_settings` · `config` ← `retry_limit` · `this_node` ← `global` ← `terms` ← `recent` ←
+//! `guard` ← `bootstrap`
 
 pub mod bootstrap;
 pub mod catalog_writes;
@@ -15,6 +16,7 @@ pub mod installed;
 pub mod placement;
 pub mod queries;
 pub mod recent;
+pub mod retry_limit;
 pub mod server_errors;
 pub mod terms;
 pub mod this_node;

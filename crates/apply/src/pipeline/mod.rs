@@ -2,7 +2,6 @@
 
 pub(crate) mod blockers;
 pub(crate) mod connect;
-pub(crate) mod retry_limit;
 pub(crate) mod wal_flusher;
 
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::wire::backend::ServerError;
 use synapsedb_replica::global::branches::CopyClaim;
 use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::retry_limit::RetryLimit;
 use synapsedb_replica::this_node::background_ddl::StatementKey;
 use synapsedb_replica::writer_settings::WriterSettings;
 use synapsedb_replica::{queries, user_message};
@@ -28,7 +28,6 @@ use crate::plan::cache::PlanCache;
 use crate::session::{ApplySession, Outcome, Parameter, Purpose, StatementResult};
 use crate::source::Source;
 use blockers::{BlockerWatch, Waiter};
-use retry_limit::RetryLimit;
 use wal_flusher::WalFlusher;
 
 /// The statements that every apply worker needs.
@@ -356,7 +355,9 @@ impl<'a> Pipeline<'a> {
     /// See [`RetryLimit::is_exceeded`].
     pub(crate) fn exceeds_retry_limit(&mut self, failure: &Failure) -> bool {
         let applied = self.recent.node.applied.visible().get(self.source.origin);
-        self.retry_limit.is_exceeded(failure, applied, Instant::now())
+        failure
+            .server_error()
+            .is_some_and(|error| self.retry_limit.is_exceeded(error, applied, Instant::now()))
     }
 
     /// Attributes an error to the current change once the transaction has been retried long enough.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use synapsedb_core::durability::Class;
 use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::retry_limit::RetryLimit;
 use synapsedb_spool::{Frame, Header};
 use tokio::time::Instant;
 
@@ -19,7 +20,6 @@ use crate::failure::{ApplyError, ApplyResult, Failure};
 use crate::fast_path::FastPath;
 use crate::fast_path::streaming::is_unfinished;
 use crate::input::Input;
-use crate::pipeline::retry_limit::RetryLimit;
 use crate::pipeline::{Pipeline, connect};
 use crate::row_by_row::{AttemptOutcome, Constraints, PlanAge, Resolver};
 use crate::runs::{Offer, RunWriter};

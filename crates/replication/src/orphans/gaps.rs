@@ -41,7 +41,7 @@ pub(super) async fn check_orphan(
     lsn: Lsn,
     orphan: &Orphan,
 ) -> Result<()> {
-    if !node.is_blocked() && !is_suspect(node) {
+    if !may_lack_rows(node) {
         return Ok(());
     }
     if orphan.has_ddl && node.is_blocked() {
@@ -61,8 +61,8 @@ pub(super) async fn check_orphan(
     Ok(())
 }
 
-/// The reason to discard an orphan whose replay has failed. Fails if a gap may be the cause: foreign keys, checks and
-/// triggers read tables that the orphan has not changed.
+/// The reason to discard an orphan whose replay has failed. Fails if a gap or a suspect table may be the cause:
+/// foreign keys, checks and triggers read tables that the orphan has not changed.
 pub(super) fn check_conflict(
     node: &ThisNode,
     conflict: anyhow::Error,
@@ -70,10 +70,15 @@ pub(super) fn check_conflict(
     let reason = sql_words(&conflict);
     let depends_on_rows = conflict.is::<tokio_postgres::Error>()
         || !matches!(VoteError::from(conflict), VoteError::Failed(_));
-    if node.is_blocked() && depends_on_rows {
+    if may_lack_rows(node) && depends_on_rows {
         return Err(postponed(node, &format!("an orphan cannot be replayed: {reason}")));
     }
     Ok(reason)
+}
+
+/// Whether this node is incomplete or suspect in the database.
+pub(super) fn may_lack_rows(node: &ThisNode) -> bool {
+    node.is_blocked() || is_suspect(node)
 }
 
 fn is_suspect(node: &ThisNode) -> bool {
@@ -81,5 +86,6 @@ fn is_suspect(node: &ThisNode) -> bool {
 }
 
 fn postponed(node: &ThisNode, detail: &str) -> Postponed {
-    Postponed(format!("the primary, node {}, is incomplete, and {detail}", node.identity.node))
+    let state = if node.is_blocked() { "incomplete" } else { "suspect" };
+    Postponed(format!("the primary, node {}, is {state}, and {detail}", node.identity.node))
 }

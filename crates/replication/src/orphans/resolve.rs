@@ -15,7 +15,9 @@ use synapsedb_core::term::{self, OrphanAction, Term};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_pg::wire::backend::ServerError;
 use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::retry_limit::RetryLimit;
 use synapsedb_replica::server_errors;
 use synapsedb_replica::terms::changes::ChangeReader;
 use synapsedb_replica::terms::marker::Acknowledgment;
@@ -34,7 +36,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const POSITION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the term of a removed or reseeded node is kept: other members may still be applying its stream.
 const DEPARTED_KEPT: Duration = Duration::from_secs(90);
-/// How often an orphan that waits for a gap is examined again while this node remains incomplete.
+/// How often an orphan that waits for a repair is examined again while this node remains incomplete or suspect.
 const POSTPONED_RECHECK: Duration = Duration::from_secs(30);
 
 /// The primary's state for an ended term.
@@ -44,9 +46,15 @@ struct Progress {
     recorded: Lsn,
     /// When the next orphan was last [`Postponed`].
     postponed: Option<Instant>,
+    retry_limit: RetryLimit,
     /// Since when nothing remains to be resolved, and what the members must have applied before the term is pruned.
     finished: Option<(Instant, VersionVector)>,
 }
+
+/// A replay has failed for a reason outside this node, and has not exceeded the [`RetryLimit`] yet.
+#[derive(Debug, thiserror::Error)]
+#[error("could not replay an orphan, retrying: {0}")]
+struct RetryLater(String);
 
 struct Resolver<'a> {
     recent: &'a RecentWrites,
@@ -159,7 +167,7 @@ impl Resolver<'_> {
         position.is_ok_and(|position| position.published <= applied)
     }
 
-    /// Returns false if an orphan must wait until this node is complete.
+    /// Returns false if an orphan must wait until this node is repaired, or its replay must be retried.
     async fn try_resolve(
         &mut self,
         term: &Term,
@@ -168,7 +176,7 @@ impl Resolver<'_> {
         is_complete: bool,
     ) -> Result<bool> {
         let postponed = self.progress.entry(term.id).or_default().postponed;
-        if self.recent.node.is_blocked()
+        if gaps::may_lack_rows(&self.recent.node)
             && postponed.is_some_and(|at| at.elapsed() < POSTPONED_RECHECK)
         {
             return Ok(false);
@@ -176,6 +184,10 @@ impl Resolver<'_> {
         let Err(error) = self.resolve(term, spool, pending, is_complete).await else {
             return Ok(true);
         };
+        if error.is::<RetryLater>() {
+            tracing::debug!("{error}");
+            return Ok(false);
+        }
         let reason: Postponed = error.downcast()?;
         if postponed.is_none() {
             tracing::warn!("the orphans of node {} remain on that node: {reason}", term.node);
@@ -212,7 +224,10 @@ impl Resolver<'_> {
             let reason = match term::dispose(follows_discarded, ahead, is_complete) {
                 _ if recorded.contains_key(lsn) => None,
                 OrphanAction::Wait => break,
-                OrphanAction::Replay => record.replay(&self.recent.node, &mut replayer).await?,
+                OrphanAction::Replay => {
+                    let limit = &mut self.progress.entry(term.id).or_default().retry_limit;
+                    record.replay(&self.recent.node, &mut replayer, limit).await?
+                }
                 OrphanAction::Discard if follows_discarded => {
                     Some("it follows a discarded transaction, which it may have read".to_owned())
                 }
@@ -276,7 +291,12 @@ struct PendingOrphan<'a> {
 
 impl PendingOrphan<'_> {
     /// Replays the orphan and records it, or returns why it conflicts.
-    async fn replay(&self, node: &ThisNode, replayer: &mut Replayer<'_>) -> Result<Option<String>> {
+    async fn replay(
+        &self,
+        node: &ThisNode,
+        replayer: &mut Replayer<'_>,
+        limit: &mut RetryLimit,
+    ) -> Result<Option<String>> {
         let (mut reader, header) = ChangeReader::at(self.spool, self.lsn).await?;
         replayer.prepare(&header).await?;
         self.client.batch_execute("begin; select synapsedb.lock_all_shards()").await?;
@@ -284,14 +304,22 @@ impl PendingOrphan<'_> {
             let changes = replayer.apply(&mut reader).await?;
             self.commit(&header, None, changes).await
         };
-        match replayed.await {
-            Ok(()) => replayer.note_replayed(&[self.lsn]).await.map(|()| None),
-            Err(error) if is_transient(&error) => Err(error),
-            Err(conflict) => {
-                self.client.batch_execute("rollback").await?;
-                Ok(Some(gaps::check_conflict(node, conflict)?))
+        let Err(error) = replayed.await else {
+            return replayer.note_replayed(&[self.lsn]).await.map(|()| None);
+        };
+        if is_transient(&error) {
+            let server = error.downcast_ref::<tokio_postgres::Error>();
+            let server = server.and_then(tokio_postgres::Error::as_db_error).map(ServerError::from);
+            let Some(server) = server.filter(|server| !server_errors::is_local_condition(server))
+            else {
+                return Err(error);
+            };
+            if !limit.is_exceeded(&server, self.lsn, Instant::now()) {
+                return Err(RetryLater(server.to_string()).into());
             }
         }
+        self.client.batch_execute("rollback").await?;
+        Ok(Some(gaps::check_conflict(node, error)?))
     }
 
     /// Records the orphan as discarded, with its changes as SQL.

@@ -22,6 +22,8 @@ pub(super) struct Table {
     pub(super) has_policy: bool,
     /// Whether its checks and generated columns can give other results than they gave the writer of a row.
     depends_on_session: bool,
+    /// Whether a domain can reject a stored value, such as a null, so that a whole row cannot serve as a search key.
+    has_skippable_domains: bool,
     columns: Vec<Column>,
     #[serde(skip)]
     places: HashMap<String, usize>,
@@ -148,7 +150,7 @@ impl Table {
             && columns.iter().all(is_current)
             && (self.has_primary_key()
                 || self.has_identity_index
-                || self.has_columns(columns.iter()))
+                || !self.has_skippable_domains && self.has_columns(columns.iter()))
     }
 
     /// Whether the table has a primary key that the replication stream contains.

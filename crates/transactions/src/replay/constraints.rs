@@ -149,8 +149,7 @@ async fn query_side(
     sql: &str,
 ) -> Result<Vec<TextRow>> {
     let table = quote::qualified(&side.schema, &side.name);
-    let access =
-        Access { schema: &side.schema, table: &table, has_user_code: false, settings: None };
+    let access = Access::new(&side.schema, &table);
     session.query_table(access, sql, &LargeValues::default(), 1).await
 }
 

@@ -53,6 +53,15 @@ pub(super) struct Access<'a> {
     pub(super) has_user_code: bool,
     /// The settings with which the statement runs instead of the agent's.
     pub(super) settings: Option<&'a WriterSettings>,
+    /// Whether the statement converts the origin's values to domains, which can reject a value that the origin has
+    /// stored, such as the null of an outer join.
+    pub(super) writes_domains: bool,
+}
+
+impl<'a> Access<'a> {
+    pub(super) fn new(schema: &'a str, table: &'a str) -> Self {
+        Self { schema, table, has_user_code: false, settings: None, writes_domains: false }
+    }
 }
 
 /// Opens a session in which triggers and foreign keys are disabled, as in an apply worker.
@@ -157,6 +166,7 @@ impl Session {
         large: &LargeValues<'_>,
         width: usize,
     ) -> Result<Vec<TextRow>> {
+        let mut skips_checks = false;
         loop {
             let staged = large.stage_counting(&self.client, &self.progress).await?;
             let mut statement = staging::statement(access.table, sql, &staged).deferred();
@@ -166,24 +176,33 @@ impl Session {
             if let Some(settings) = access.settings {
                 statement = settings.apply_to(statement);
             }
-            if self.searching.contains(access.table) {
-                return self
-                    .query_as_owner(&call(&statement.searching(access.schema), width))
-                    .await;
+            let is_searching = self.searching.contains(access.table);
+            if is_searching {
+                statement = statement.searching(access.schema);
             }
-            let call = call(&statement, width);
-            if !access.has_user_code {
-                return self.query_as_owner(&call).await;
+            if skips_checks {
+                statement = statement.skipping_checks();
             }
-            // Like an apply worker, this extends the search path only for a table whose code has needed it.
-            match self.query_as_owner(&format!("savepoint attempt; {call}; release attempt")).await
-            {
-                Err(error) if is_name_unknown(&error) => {
-                    self.query("rollback to attempt; release attempt").await?;
+            // Like an apply worker, this extends the search path and skips checks only after a failure.
+            let may_search = access.has_user_code && !is_searching;
+            let may_skip = access.writes_domains && !skips_checks;
+            let mut call = call(&statement, width);
+            if may_search || may_skip {
+                call = format!("savepoint attempt; {call}; release attempt");
+            }
+            match self.query_as_owner(&call).await {
+                Err(error) if may_search && is_name_unknown(&error) => {
                     self.searching.insert(access.table.to_owned());
+                }
+                Err(error) if may_skip && is_domain_violation(&error) => skips_checks = true,
+                Ok(rows) if skips_checks => {
+                    // The remaining statements are checked again, and see the actual definitions.
+                    self.query("select synapsedb.restore_checks()").await?;
+                    return Ok(rows);
                 }
                 result => return result,
             }
+            self.query("rollback to attempt; release attempt").await?;
         }
     }
 }
@@ -200,4 +219,12 @@ fn call(statement: &OwnerStatement, width: usize) -> String {
 /// Whether a function, table, type or schema was not found.
 fn is_name_unknown(error: &anyhow::Error) -> bool {
     matches!(sqlstate(error), Some("42883" | "42P01" | "42704" | "3F000"))
+}
+
+/// Whether a constraint of a domain has rejected a value.
+fn is_domain_violation(error: &anyhow::Error) -> bool {
+    let server = error.downcast_ref::<tokio_postgres::Error>();
+    server.and_then(tokio_postgres::Error::as_db_error).is_some_and(|error| {
+        matches!(error.code().code(), "23502" | "23514") && error.datatype().is_some()
+    })
 }

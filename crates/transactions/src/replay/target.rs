@@ -52,6 +52,8 @@ pub(super) struct Definition {
     pub(super) columns_ever: i16,
     /// `None` if the table has user code.
     plain_signature: Option<String>,
+    /// Whether its columns contain domains, at any depth.
+    pub(super) has_domains: bool,
     /// Whether its expressions can depend on the [`WriterSettings`].
     pub(super) uses_writer_settings: bool,
     /// The generated columns with such expressions, and the columns that they read.
@@ -284,7 +286,7 @@ impl Target {
         // The default of an omitted column is the owner's code too.
         let uses_default = self.added_columns().any(|column| column.missing.is_none());
         let has_user_code = self.definition.plain_signature.is_none() || uses_default;
-        Access { schema: &self.relation.schema, table: &self.table, has_user_code, settings: None }
+        Access { has_user_code, ..Access::new(&self.relation.schema, &self.table) }
     }
 
     /// The places whose assignment would recompute a generated column that the writer's update has not recomputed.

@@ -361,7 +361,11 @@ impl BatchWriter<'_> {
             Some(returned) => returned,
             None => match Statement::new(&target, shape, rows, unassigned, self.may_prepare)? {
                 Some(Statement { sql, values: Values::Literals(large), width }) => {
-                    let access = Access { settings: self.settings, ..target.access() };
+                    let access = Access {
+                        settings: self.settings,
+                        writes_domains: target.definition.has_domains,
+                        ..target.access()
+                    };
                     self.session.query_table(access, &sql, &large, width).await?
                 }
                 Some(Statement { sql, values: Values::Parameters(parameters), .. }) => {

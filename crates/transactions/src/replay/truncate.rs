@@ -36,8 +36,7 @@ pub(super) async fn truncate(
     for row in tables {
         let table = quote::qualified(row.get(0), row.get(1));
         if !has_seen_all {
-            let access =
-                Access { schema: row.get(0), table: &table, has_user_code: false, settings: None };
+            let access = Access::new(row.get(0), &table);
             check_rows(recent, session, versions, access, row.get(3)).await?;
         }
         if table != *first {

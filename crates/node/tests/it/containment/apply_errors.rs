@@ -1,5 +1,6 @@
 //! Which errors of an apply worker are avoided, quarantined or retried.
 
+use synapsedb_dev::client::words;
 use synapsedb_dev::eventually;
 
 use super::{await_rows, roles};
@@ -78,7 +79,17 @@ async fn saved_outer_join_with_nulls_in_not_null_domains_causes_no_gap() {
     ] {
         cluster.write_endpoint().sql(sql).await;
     }
-    cluster.all_show("select count(*) from keyed where n = 3", &["2"]).await;
+    // On a saturated machine, a vote can time out.
+    eventually("a global transaction commits", NOTICED, async || {
+        let session = cluster.write_endpoint().session().await;
+        let updates = "update keyed set n = 4 where n = 3; update report set n = 1";
+        for sql in ["set synapsedb.commit_scope = 'all'", "begin", updates] {
+            session.rows(sql).await.unwrap();
+        }
+        session.rows("commit").await.map(drop).map_err(|error| words(&error))
+    })
+    .await;
+    cluster.all_show("select count(*) from keyed where n = 4", &["2"]).await;
     for node in cluster.nodes() {
         assert_eq!(node.rows("select reason from synapsedb.quarantine").await, [""; 0]);
         assert_eq!(
@@ -134,4 +145,39 @@ async fn transaction_whose_commit_fails_is_not_skipped() {
     only_here(replica, violation).await;
     origin.sql("insert into item values (4)").await;
     await_rows(replica.server(), QUARANTINED, &["23503|1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphans_keep_nulls_in_domains_and_do_not_wait_forever_for_a_foreign_server() {
+    let bank = Bank::start(3, |_| {}).await;
+    let [a, b, c] = roles(&bank).await;
+    let tables =
+        "create domain email as text not null; create domain code as int check (value is not null);
+        create table contact (id int primary key, e email, c code);
+        create table report (id int, e email, list email[])";
+    bank.endpoint(a).sql(tables).await;
+    bank.all_show("select count(*) from report", &["0"]).await;
+    // This is the SQLSTATE of an unreachable foreign server.
+    let trigger = "create function public.fail() returns trigger language plpgsql
+            as $$ begin raise sqlstate '08001'; end $$;
+        create trigger fail before insert on public.ledger for each row execute function public.fail();
+        alter table public.ledger enable replica trigger fail";
+    for node in [b, c] {
+        only_here(node, trigger).await;
+    }
+    let nulls =
+        "insert into contact select * from generate_series(1, 3) id left join contact using (id);
+        insert into report select id, e, array[e] from contact;
+        update report set id = 4 where id = 3; delete from report where id = 2";
+    let old = bank.orphan(&[nulls, &deposit(1, 1, 5)]).await;
+    bank.replace(&old).await;
+    bank.restart(&old, &["replayed", "discarded"]).await;
+    bank.assert_rows("select r::text from report r order by id", &["(1,,{NULL})", "(4,,{NULL})"])
+        .await;
+    bank.all_show("select count(*) from contact where e is null and c is null", &["3"]).await;
+    bank.all_show(QUARANTINED, &[]).await;
+    assert!(bank.command(&["orphans", "export"]).contains("ledger"));
+    for node in bank.nodes() {
+        assert_eq!(node.server().sqlstate("select null::email").await, "23502");
+    }
 }

@@ -107,6 +107,18 @@ async fn orphan_that_references_a_missing_row_is_untouched() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn orphan_is_not_reverted_from_a_suspect_table() {
+    assert_suspect_postpones("update job set n = n + 1", "is suspect in table public.job", "5|0")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn orphan_that_references_a_suspect_table_is_not_discarded() {
+    let reason = "is suspect, and an orphan cannot be replayed";
+    assert_suspect_postpones("insert into note values (1, 1), (2, 2)", reason, "3|2").await;
+}
+
+/// Each replica loses one of two jobs, and the primary fails with an orphan.
+async fn assert_suspect_postpones(orphan: &str, reason: &str, contents: &str) {
     let bank = Bank::start(3, |node| {
         node.configure("replication.verify.background_percent", 100);
         node.configure("replication.verify.background_interval_ms", 1_000);
@@ -127,15 +139,15 @@ async fn orphan_is_not_reverted_from_a_suspect_table() {
     for node in [b, c] {
         await_suspect(node, &[b, c]).await;
     }
-    commit_orphan(a, &tenant, "update job set n = n + 1").await;
+    commit_orphan(a, &tenant, orphan).await;
     let successor = bank.fail_over(a, b).await;
     a.start();
     eventually("the orphan is postponed", NOTICED, async || {
-        let is_logged = successor.log().contains("is suspect in table public.job");
+        let is_logged = successor.log().contains(reason);
         if is_logged { Ok(()) } else { Err(successor.log_tail()) }
     })
     .await;
-    assert_eq!(a.server().in_database("tenant").rows(CONTENTS).await, ["5|0"]);
+    assert_eq!(a.server().in_database("tenant").rows(CONTENTS).await, [contents]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,6 +16,8 @@ select pg_catalog.json_build_object(
     'has_identity_index', t.relreplident = 'i',
     'has_policy', exists (select from synapsedb.policy p where (p.schema_name, p.table_name) = (t.nspname, t.relname)),
     'depends_on_session', synapsedb.uses_writer_settings(t.oid) or synapsedb.has_skippable_checks(t.oid),
+    'has_skippable_domains', synapsedb.has_not_null_domain(t.oid)
+        or synapsedb.domain_checks(t.oid) && synapsedb.skippable_checks(t.oid),
     'columns', coalesce((
         select pg_catalog.json_agg(pg_catalog.json_build_object(
             'name', a.attname,

@@ -69,6 +69,7 @@ sides as (
 select pg_catalog.json_build_object(
     'columns_ever', t.relnatts,
     'plain_signature', synapsedb.plain_signature(t.oid),
+    'has_domains', synapsedb.column_domains(t.oid) <> '{}',
     'uses_writer_settings', synapsedb.uses_writer_settings(t.oid),
     'generated_inputs', array(select pg_catalog.json_build_array(name, inputs) from synapsedb.generated_inputs(t.oid) order by name),
     'shards', synapsedb.row_filter(t.oid),

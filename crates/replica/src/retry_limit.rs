@@ -4,10 +4,11 @@
 use std::time::{Duration, Instant};
 
 use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::wire::backend::ServerError;
 
-use crate::failure::Failure;
+use crate::server_errors::is_local_condition;
 
-/// How long a transaction is retried before its failing changes are quarantined.
+/// How long a transaction is retried before its failure counts as permanent.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 /// How often it is attempted at least, because that time can also pass in one lock wait.
 const ATTEMPTS_MIN: u32 = 3;
@@ -15,9 +16,9 @@ const ATTEMPTS_MIN: u32 = 3;
 /// backlog would add [`RETRY_FOR`] to the lag.
 const RECURRENCE: Duration = Duration::from_secs(60);
 
-/// The recent failures of one origin's transactions. It outlasts the restarts of the apply worker.
+/// The recent failures of one origin's transactions, or of one term's orphans.
 #[derive(Default)]
-pub(crate) struct RetryLimit {
+pub struct RetryLimit {
     /// The applied position, when the next transaction first failed, and how often it has failed.
     stalled: Option<(Lsn, Instant, u32)>,
     /// The SQLSTATE that has exceeded the limit, and when it last occurred.
@@ -26,10 +27,11 @@ pub(crate) struct RetryLimit {
 
 impl RetryLimit {
     /// Records a failure of the transaction after `applied`, and returns whether the failure counts as permanent.
-    pub(crate) fn is_exceeded(&mut self, failure: &Failure, applied: Lsn, now: Instant) -> bool {
-        let Some(sqlstate) = failure.sqlstate().filter(|_| !failure.is_local_condition()) else {
+    pub fn is_exceeded(&mut self, error: &ServerError, applied: Lsn, now: Instant) -> bool {
+        if is_local_condition(error) {
             return false;
-        };
+        }
+        let sqlstate = error.sqlstate.as_str();
         let earlier = self.stalled.filter(|(position, ..)| *position == applied);
         let (since, attempts) =
             earlier.map_or((now, 1), |(_, since, attempts)| (since, attempts.saturating_add(1)));
@@ -48,19 +50,15 @@ impl RetryLimit {
 
 #[cfg(test)]
 mod tests {
-    use synapsedb_pg::wire::backend::ServerError;
-
     use super::*;
-    use crate::failure::Cause;
 
     /// Whether the limit is exceeded at each of these positions and seconds.
     fn outcomes(sqlstate: &str, routine: &str, attempts: &[(u64, u64)]) -> Vec<bool> {
         let error =
             ServerError::parse(format!("VERROR\x00C{sqlstate}\x00R{routine}\x00").as_bytes());
-        let failure = Failure::new(Lsn::ZERO, Cause::Server(error.into()));
         let (mut limit, start) = (RetryLimit::default(), Instant::now());
         let attempt = |&(lsn, second): &(u64, u64)| {
-            limit.is_exceeded(&failure, Lsn(lsn), start + Duration::from_secs(second))
+            limit.is_exceeded(&error, Lsn(lsn), start + Duration::from_secs(second))
         };
         attempts.iter().map(attempt).collect()
     }
