@@ -2,6 +2,7 @@
 
 use synapsedb_dev::{Cluster, eventually};
 
+use crate::bad_input::only_here;
 use crate::failover::{self, primary, says};
 use crate::{NOTICED, binary, databases};
 
@@ -156,6 +157,57 @@ async fn interrupted_decoding_resumes_without_loss_or_duplicates() {
     }
     assert_eq!(origin.rows(REPORTED).await, ["bad|1", "bad|2", "bad|3", "bad|4"]);
     cluster.all_show("select count(*) from synapsedb.conflict", &["0"]).await;
+}
+
+/// Stops the supervisor of `synapsedb up`, also after a failed assertion.
+struct Supervisor<'a>(&'a Cluster);
+
+impl Drop for Supervisor<'_> {
+    fn drop(&mut self) {
+        binary().run(&["down", "--data", self.0.data().to_str().unwrap()]);
+    }
+}
+
+/// A constraint disables the fallback decoder, which leaves each node in the same state as an earlier release.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_recovers_a_cluster_in_which_every_node_is_stuck() {
+    let cluster = cluster().await;
+    failover::pause(&cluster).await;
+    for (id, node) in (1..).zip(cluster.nodes()) {
+        only_here(node, "alter table synapsedb.quarantine add constraint stuck check (false)")
+            .await;
+        let server = if id == 1 { cluster.write_endpoint() } else { node.server().clone() };
+        server.sql(&format!("set synchronous_commit = local; {}", write(id))).await;
+        node.sql(&format!("insert into ledger values (10 + {id})")).await;
+        eventually("the node is stuck", NOTICED, async || {
+            let is_stuck = node.log().contains("logical decoding keeps failing");
+            if is_stuck { Ok(()) } else { Err(node.log_tail()) }
+        })
+        .await;
+        if id == 1 {
+            failover::resume(&cluster).await;
+            eventually("the primary is replaced", NOTICED, async || {
+                cluster.write_endpoint().shows("select node <> 1 from synapsedb.node", &["t"]).await
+            })
+            .await;
+        }
+    }
+    cluster.all_show("select count(*) from ledger", &["2"]).await;
+    for node in cluster.nodes() {
+        node.kill_agent();
+        let enable = "set synchronous_commit = local; alter table synapsedb.quarantine drop constraint stuck";
+        only_here(node, enable).await;
+    }
+
+    let _supervisor = Supervisor(&cluster);
+    cluster.command(&["down"]);
+    cluster.command(&["up", "--detach", "--no-sample"]);
+    cluster.wait_ready().await;
+    cluster.write_endpoint().sql("insert into ledger values (20)").await;
+    cluster.all_show(LEDGER, &["1", "2", "3", "11", "12", "13", "20"]).await;
+    for node in cluster.nodes() {
+        assert_eq!(node.rows(REPORTED).await, [format!("bad|{}", node.number())]);
+    }
 }
 
 async fn an_additional_database_gets_past_the_transaction(cluster: &Cluster) {
