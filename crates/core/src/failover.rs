@@ -10,9 +10,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::database::DatabaseId;
+use crate::disk::{self, SyncTimes};
 use crate::ids::NodeId;
 use crate::state::ClusterState;
 use crate::version::VersionVector;
+
+/// A node's priority counts only while its replication lag is below this.
+const BACKLOG_MAX_MS: u64 = 2_000;
+/// How long a stalled disk is awaited if the successor's disk has been slow too.
+const STALL_WAIT_MS: u64 = 30_000;
 
 /// When to act.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,11 +31,21 @@ pub struct Config {
     pub cooldown_ms: u64,
     /// How long a failed primary is awaited if no successor could serve any database, in milliseconds.
     pub incomplete_wait_ms: u64,
+    /// The replication lag above which a takeover would be slow, in milliseconds.
+    pub catch_up_ms: u64,
+    /// The median sync time above which a disk can be slow, in milliseconds; 0 disables the comparison.
+    pub slow_disk_ms: u64,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { unready_ms: 500, cooldown_ms: 5_000, incomplete_wait_ms: 30_000 }
+        Self {
+            unready_ms: 500,
+            cooldown_ms: 5_000,
+            incomplete_wait_ms: 30_000,
+            catch_up_ms: 5_000,
+            slow_disk_ms: disk::FAST_MS,
+        }
     }
 }
 
@@ -53,12 +69,14 @@ pub struct NodeFacts {
     pub agent: Agent,
     /// Whether its PostgreSQL server takes sessions, and its clock was not set back.
     pub takes_writes: bool,
-    /// Whether its own agent has found its server or its disk to have failed: nothing is gained by waiting.
+    /// Whether its own agent has found its server or its disk to have failed.
     pub has_failed: bool,
     /// Whether a disk of it is nearly full.
     pub short_of_space: bool,
-    /// Whether it lags so far in some database that its takeover would be slow.
-    pub is_lagging: bool,
+    /// Its greatest replication lag in any database.
+    pub lag_ms: u64,
+    /// The sync times of its disks; `None` after an I/O error, or if the cluster may include older agents.
+    pub disk: Option<SyncTimes>,
     /// The instant, on the clock of [`Facts::now_ms`], since which the first three facts are as they are.
     pub since_ms: u64,
     /// What it has applied, durably.
@@ -87,6 +105,15 @@ pub enum Decision {
     Appoint(NodeId),
     /// A new primary is needed and no node could be it.
     NobodyEligible,
+}
+
+/// Orders successors whose data is equally sound. The lowest rank is the best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    is_lagging: bool,
+    is_slow: bool,
+    /// `None` if the node has a backlog.
+    priority: Reverse<Option<u8>>,
 }
 
 /// Whether the primary stays, and if not, which ready node knows most of what only the survivors can tell.
@@ -123,6 +150,7 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
             eligible.retain(serves_main);
         }
     }
+    // Soundness outranks a drain: a drained primary may cost another failover, but a suspect one serves wrong rows.
     let is_sound = |node: &NodeId| facts.state.is_sound(*node);
     if eligible.iter().any(is_sound) {
         eligible.retain(is_sound);
@@ -136,20 +164,69 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
         // Nobody is better off.
         return Decision::Keep;
     }
-    let is_current = |node: &NodeId| facts.nodes.get(node).is_some_and(|node| !node.is_lagging);
-    if eligible.iter().any(is_current) {
-        eligible.retain(is_current);
+    let rank_of = |node: &NodeId| {
+        let rank = rank(facts, config, *node);
+        // Without atomic failover, the new primary may start before it has caught up.
+        if facts.state.terms.has_open() { rank } else { Rank { priority: Reverse(None), ..rank } }
+    };
+    if let Some(primary) = facts.state.primary.filter(|_| !eligible.is_empty()) {
+        eligible.retain(|node| !shares_stall(facts, primary, *node));
+        if eligible.is_empty() {
+            return Decision::Keep;
+        }
     }
+    let best = eligible.iter().map(rank_of).min();
+    eligible.retain(|node| Some(rank_of(node)) == best);
     most_advanced(facts, &eligible).map_or(Decision::NobodyEligible, Decision::Appoint)
+}
+
+/// The rank of a node as a successor.
+pub fn rank(facts: &Facts<'_>, config: &Config, node: NodeId) -> Rank {
+    let lag_ms = facts.nodes.get(&node).map_or(u64::MAX, |node| node.lag_ms);
+    Rank {
+        is_lagging: lag_ms > config.catch_up_ms,
+        is_slow: faster_nodes(facts, config, node) > 0,
+        priority: Reverse((lag_ms < BACKLOG_MAX_MS).then(|| facts.state.priority(node))),
+    }
+}
+
+/// Whether a node's disk is slow in comparison with those of a working majority.
+pub fn has_slow_disk(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
+    faster_nodes(facts, config, node) > facts.state.active_nodes().count() / 2
 }
 
 /// A shard owner that has failed by the rules for a primary. While failover is paused, the writes wait for it.
 pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
-    facts
-        .state
-        .all_owners()
-        .into_iter()
-        .find(|owner| !facts.state.paused && has_failed(facts, config, *owner))
+    facts.state.all_owners().into_iter().find(|owner| {
+        !facts.state.paused
+            && has_failed(facts, config, *owner)
+            && !facts.state.primary.is_some_and(|primary| shares_stall(facts, *owner, primary))
+    })
+}
+
+/// Whether a node has no known problem that would make it a worse primary.
+pub(crate) fn is_healthy(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
+    facts.nodes.get(&node).is_some_and(|node| can_serve(node) && node.lag_ms < BACKLOG_MAX_MS)
+        && facts.state.is_sound(node)
+        && !is_last_resort(facts, node)
+        && faster_nodes(facts, config, node) == 0
+}
+
+/// The number of working nodes in comparison with which the disk of `node` is slow.
+fn faster_nodes(facts: &Facts<'_>, config: &Config, node: NodeId) -> usize {
+    let Some(own) = facts.nodes.get(&node).and_then(|node| node.disk) else { return 0 };
+    let others =
+        facts.nodes.values().filter(|other| can_serve(other)).filter_map(|other| other.disk);
+    others.filter(|other| own.is_slower_than(*other, config.slow_disk_ms)).count()
+}
+
+/// Whether the disk of a reachable node is stalled, and the same cause may have affected its successor. A stall can
+/// also make the server appear to have failed.
+fn shares_stall(facts: &Facts<'_>, node: NodeId, successor: NodeId) -> bool {
+    let disk = |node: NodeId| facts.nodes.get(&node).filter(|node| node.reachable)?.disk;
+    disk(node).zip(disk(successor)).is_some_and(|(own, other)| {
+        (1..STALL_WAIT_MS).contains(&own.stalled_ms) && !other.is_responsive(own.stalled_ms)
+    })
 }
 
 /// The number of databases in which a node has no gap, including the main database.
@@ -165,7 +242,7 @@ fn awaits_primary(facts: &Facts<'_>, config: &Config) -> bool {
     })
 }
 
-fn can_serve(node: &NodeFacts) -> bool {
+pub(crate) fn can_serve(node: &NodeFacts) -> bool {
     node.reachable && node.agent == Agent::Alive && node.takes_writes && !node.has_failed
 }
 
@@ -228,14 +305,14 @@ fn most_advanced(facts: &Facts<'_>, eligible: &[NodeId]) -> Option<NodeId> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::ids::{Epoch, Incarnation};
     use crate::lsn::Lsn;
     use crate::state::{Addresses, Command, Maintenance, Outcome};
 
-    fn node(number: u16) -> NodeId {
+    pub(crate) fn node(number: u16) -> NodeId {
         NodeId::new(number).unwrap()
     }
 
@@ -244,7 +321,7 @@ mod tests {
     }
 
     /// Three members; the primary, if any, in epoch 1.
-    fn cluster(primary: Option<u16>) -> ClusterState {
+    pub(crate) fn cluster(primary: Option<u16>) -> ClusterState {
         let mut state = ClusterState::default();
         for number in 1..=3 {
             let register = Command::RegisterMember {
@@ -271,13 +348,14 @@ mod tests {
             takes_writes: true,
             has_failed: false,
             short_of_space: false,
-            is_lagging: false,
+            lag_ms: 0,
+            disk: None,
             since_ms: 0,
             applied: vector(applied),
         }
     }
 
-    fn all_well() -> BTreeMap<NodeId, NodeFacts> {
+    pub(crate) fn all_well() -> BTreeMap<NodeId, NodeFacts> {
         (1..=3).map(|number| (node(number), well(&[]))).collect()
     }
 
@@ -407,7 +485,7 @@ mod tests {
         let database = DatabaseId(7);
         state.databases.existing.insert(database, crate::database::Database::default());
         nodes.get_mut(&node(1)).unwrap().has_failed = true;
-        nodes.get_mut(&node(2)).unwrap().is_lagging = true;
+        nodes.get_mut(&node(2)).unwrap().lag_ms = 9_000;
         assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
         for number in [2, 3] {
             let gap = Some(crate::gap::Gap { cause: String::new(), is_serving: false });
@@ -465,6 +543,65 @@ mod tests {
         assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
         report_suspicion(&mut state, 3, false);
         assert_eq!(at(1, &state, &nodes, None), Decision::Keep);
+    }
+
+    #[test]
+    fn a_drained_sound_node_is_preferred_to_a_suspect_node_and_stays_the_primary() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        nodes.remove(&node(1));
+        report_suspicion(&mut state, 2, false);
+        state.maintenance.insert(node(3), Maintenance::Drained);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(3)));
+        state.apply(&Command::SetPrimary { node: node(3), expected: state.epoch });
+        assert_eq!(at(90_000, &state, &nodes, None), Decision::Keep);
+    }
+
+    pub(crate) fn set_disks(nodes: &mut BTreeMap<NodeId, NodeFacts>, sync_ms: [u64; 3]) {
+        for (facts, ms) in nodes.values_mut().zip(sync_ms) {
+            facts.disk = Some(SyncTimes { median_ms: ms, longest_ms: ms, stalled_ms: 0 });
+        }
+    }
+
+    pub(crate) fn set_priority(state: &mut ClusterState, number: u16, priority: u8) {
+        let labels = crate::zone::Labels { zone: None, priority };
+        state.apply(&Command::SetLabels { node: node(number), labels });
+    }
+
+    #[test]
+    fn priority_ranks_only_current_fast_and_complete_nodes_under_atomic_failover() {
+        let (mut state, mut nodes) = (cluster(Some(1)), all_well());
+        nodes.get_mut(&node(1)).unwrap().has_failed = true;
+        nodes.insert(node(2), well(&[(1, 10)]));
+        set_priority(&mut state, 2, 0);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(2)));
+        let (ends, databases) = (BTreeMap::new(), BTreeMap::new());
+        state.apply(&Command::BeginTerm { node: node(1), epoch: state.epoch, ends, databases });
+        for (lag_ms, sync_ms, expected) in [(2_000, 1, 2), (0, 900, 2), (1_999, 200, 3)] {
+            nodes.get_mut(&node(3)).unwrap().lag_ms = lag_ms;
+            set_disks(&mut nodes, [1, 1, sync_ms]);
+            assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(expected)));
+        }
+        report_gap(&mut state, 3, false);
+        assert_eq!(at(1, &state, &nodes, None), Decision::Appoint(node(2)));
+    }
+
+    #[test]
+    fn a_stalled_primary_is_replaced_only_by_a_responsive_node_or_after_a_wait() {
+        let (state, mut nodes) = (cluster(Some(1)), all_well());
+        for (stalled_ms, sync_ms, expected) in [
+            (Some(3_000), [0, 2_000, 2_000], Decision::Keep),
+            (Some(11_000), [0, 10_000, 10_000], Decision::Keep),
+            (Some(3_000), [0, 900, 200], Decision::Appoint(node(3))),
+            (Some(30_000), [0, 9_000, 9_000], Decision::Appoint(node(2))),
+            // An I/O error.
+            (None, [0, 2_000, 2_000], Decision::Appoint(node(2))),
+        ] {
+            set_disks(&mut nodes, sync_ms);
+            let disk =
+                stalled_ms.map(|ms| SyncTimes { median_ms: 1, longest_ms: ms, stalled_ms: ms });
+            nodes.insert(node(1), NodeFacts { has_failed: true, disk, ..well(&[]) });
+            assert_eq!(at(1, &state, &nodes, None), expected);
+        }
     }
 
     #[test]

@@ -6,10 +6,10 @@
 //!
 //! | shape | signature | modules |
 //! |---|---|---|
-//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`two_phase`] |
+//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`doctor`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
+//! | | | [`disk`], [`doctor`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`], [`zone`] |
 //!
@@ -24,6 +24,7 @@ pub mod database;
 pub mod ddl_lock;
 pub mod deadlock;
 pub mod delivery;
+pub mod disk;
 pub mod doctor;
 pub mod drift;
 pub mod durability;
@@ -50,6 +51,7 @@ pub mod shard;
 pub mod source;
 pub mod state;
 pub mod suspect;
+pub mod switchover;
 pub mod term;
 pub mod time;
 pub mod two_phase;

@@ -19,7 +19,9 @@ use crate::ids::{Epoch, Incarnation, NodeId};
 use crate::lsn::Lsn;
 use crate::shard::ShardMap;
 use crate::suspect::Suspects;
+use crate::switchover::Cooldown;
 use crate::term::Terms;
+use crate::time::Timestamp;
 use crate::zone::Labels;
 
 /// The maximum number of current and removed members. Version vectors keep the entries of removed nodes, and their
@@ -114,6 +116,9 @@ pub struct ClusterState {
     /// The members in which verification has found a corrupt or differing table.
     #[serde(default, skip_serializing_if = "Suspects::is_empty")]
     pub suspects: Suspects,
+    /// The cooldown that the last automatic switchover has started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switchover_cooldown: Option<Cooldown>,
     /// The zones and priorities that differ from the defaults.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<NodeId, Labels>,
@@ -196,6 +201,7 @@ impl ClusterState {
             }
             Command::DismissMember { node } => self.dismiss(*node),
             Command::SetPrimary { node, expected } => self.set_primary(*node, *expected),
+            Command::SwitchPrimary { node, expected, at } => self.switch(*node, *expected, *at),
             Command::RemoveMember { node } => self.remove(*node),
             Command::RaiseLevel { level } => Ok(self.raise_level(*level)),
             Command::Pause { paused } => {
@@ -489,6 +495,14 @@ impl ClusterState {
         }
         self.own(Some(node));
         Ok(Outcome::Applied)
+    }
+
+    fn switch(&mut self, node: NodeId, expected: Epoch, at: Timestamp) -> Result<Outcome, Refusal> {
+        let outcome = self.set_primary(node, expected)?;
+        if outcome == Outcome::Applied {
+            self.switchover_cooldown = Some(Cooldown::following(self.switchover_cooldown, at));
+        }
+        Ok(outcome)
     }
 
     fn remove(&mut self, node: NodeId) -> Result<Outcome, Refusal> {

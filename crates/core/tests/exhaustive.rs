@@ -339,7 +339,8 @@ fn all_facts() -> Vec<failover::NodeFacts> {
                             takes_writes,
                             has_failed: !takes_writes && short_of_space,
                             short_of_space,
-                            is_lagging: false,
+                            lag_ms: 0,
+                            disk: None,
                             since_ms,
                             applied: applied.clone(),
                         });

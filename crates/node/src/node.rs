@@ -182,11 +182,16 @@ fn new_failover(
 ) -> Result<Component<failover::Handle>> {
     let own = config.own_member().cloned().context("node.id has no [[member]] table")?;
     let addresses = Addresses { peers: own.peers, postgres: own.postgres, http: own.http };
-    let dir = &config.node.data_dir;
+    let is_managed = postgres.mode() == postgres::Mode::Managed;
+    let directories = failover::Directories {
+        node: config.node.data_dir.clone(),
+        spool: config.replication.spool_dir.clone(),
+        wal: is_managed.then(|| config.postgres.data_dir.join("pg_wal")),
+    };
     Ok(failover::new(
         config.failover.clone(),
         addresses,
-        dir,
+        directories,
         cluster,
         postgres,
         replication,

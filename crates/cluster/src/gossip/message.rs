@@ -4,6 +4,7 @@
 //! 1 | foca's bytes
 //! 2 | incarnation u32, start u64, counter u64, ready u8, wal_lsn u64, published_lsn u64, unread_bytes u64,
 //!     lag_ms u64, applied, received: each n u8, n × (node u16, lsn u64),
+//!     with the flag HAS_SYNC_TIMES: median_ms u64, longest_ms u64, stalled_ms u64,
 //!     m u8, m × (node u16, incarnation u32, start u64, age_ms u32)
 //! 3 | incarnation u32, start u64
 //! ```
@@ -11,6 +12,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use synapsedb_core::disk::SyncTimes;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -101,6 +103,8 @@ const CLOCK_SET_BACK: u8 = 2;
 const SHORT_OF_SPACE: u8 = 4;
 /// Where the two bits of the [`Fault`] begin.
 const FAULT_SHIFT: u8 = 3;
+/// The heartbeat includes [`SyncTimes`].
+const HAS_SYNC_TIMES: u8 = 32;
 
 impl Heartbeat {
     fn encode(&self, out: &mut Vec<u8>) {
@@ -109,13 +113,19 @@ impl Heartbeat {
         let clock = if self.facts.clock_set_back { CLOCK_SET_BACK } else { 0 };
         let space = if self.facts.short_of_space { SHORT_OF_SPACE } else { 0 };
         let fault = self.facts.fault.map_or(0, |fault| (fault as u8) << FAULT_SHIFT);
-        out.put_u8(u8::from(self.facts.postgres_ready) | clock | space | fault);
+        let disk = if self.facts.disk.is_some() { HAS_SYNC_TIMES } else { 0 };
+        out.put_u8(u8::from(self.facts.postgres_ready) | clock | space | fault | disk);
         out.put_u64(self.facts.wal_lsn.0);
         out.put_u64(self.facts.published_lsn.0);
         out.put_u64(self.facts.unread_bytes);
         out.put_u64(self.facts.lag_ms);
         put_vector(out, &self.facts.applied);
         put_vector(out, &self.facts.received);
+        if let Some(times) = self.facts.disk {
+            out.put_u64(times.median_ms);
+            out.put_u64(times.longest_ms);
+            out.put_u64(times.stalled_ms);
+        }
         out.put_u8(u8::try_from(self.hears.len()).unwrap_or(u8::MAX));
         for (node, heard) in &self.hears {
             out.put_u16(node.get());
@@ -142,6 +152,7 @@ impl Heartbeat {
             lag_ms: from.try_get_u64().ok()?,
             applied: get_vector(from)?,
             received: get_vector(from)?,
+            disk: if flags & HAS_SYNC_TIMES == 0 { None } else { Some(get_sync_times(from)?) },
         };
         let mut hears = BTreeMap::new();
         for _ in 0..from.try_get_u8().ok()? {
@@ -175,6 +186,14 @@ fn get_vector(from: &mut Bytes) -> Option<VersionVector> {
     Some(vector)
 }
 
+fn get_sync_times(from: &mut Bytes) -> Option<SyncTimes> {
+    Some(SyncTimes {
+        median_ms: from.try_get_u64().ok()?,
+        longest_ms: from.try_get_u64().ok()?,
+        stalled_ms: from.try_get_u64().ok()?,
+    })
+}
+
 fn put_instance(out: &mut Vec<u8>, instance: &AgentInstance) {
     out.put_u32(instance.incarnation.0);
     out.put_u64(instance.start);
@@ -204,6 +223,7 @@ mod tests {
                 clock_set_back: true,
                 short_of_space: true,
                 fault: Some(Fault::Disk),
+                disk: Some(SyncTimes { median_ms: 1, longest_ms: 4_000, stalled_ms: 3_000 }),
                 applied: applied.into_iter().collect(),
                 received: [(node, Lsn(9))].into_iter().collect(),
                 wal_lsn: Lsn(6),

@@ -16,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use synapsedb_core::disk::SyncTimes;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -124,6 +125,9 @@ pub struct Facts {
     pub short_of_space: bool,
     /// What has failed on it; set by [`Handle::report`] alone.
     pub fault: Option<Fault>,
+    /// The sync times of its disks; set only by [`Handle::report_disk`].
+    #[serde(skip)]
+    pub disk: Option<SyncTimes>,
     /// What it has applied, durably, of every origin.
     pub applied: VersionVector,
     /// What it has received of every origin, applied or not: what it can hand on.
@@ -350,6 +354,13 @@ impl Handle {
         }
     }
 
+    /// Sets the sync times and [`Fault::Disk`] together. Agents below protocol level 5 drop heartbeats with sync times.
+    pub fn report_disk(&self, times: Option<SyncTimes>, has_failed: bool) {
+        if self.shared.with_roster(|roster| roster.report_disk(times, has_failed)) {
+            self.shared.news.notify_one();
+        }
+    }
+
     /// The members are these from now on.
     pub fn set_members(&self, members: &BTreeMap<NodeId, String>) {
         let changed = self.shared.addresses.send_if_modified(|addresses| {
@@ -382,7 +393,7 @@ impl Handle {
                 });
                 member.facts = match (member.facts.take(), known) {
                     (Some(main), Some((_, facts))) => {
-                        Some(Facts { fault: main.fault, ..facts.clone() })
+                        Some(Facts { fault: main.fault, disk: main.disk, ..facts.clone() })
                     }
                     (main, _) => main.filter(|main| !main.server_is_up()).map(|_| Facts::default()),
                 };

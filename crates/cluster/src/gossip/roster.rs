@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use synapsedb_core::disk::SyncTimes;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use tokio::time::Instant;
 
@@ -60,13 +61,19 @@ impl Roster {
         let urgent =
             |facts: &Facts| (facts.postgres_ready, facts.clock_set_back, facts.short_of_space);
         let urgent = urgent(&facts) != urgent(&self.facts);
-        self.facts = facts;
+        self.facts = Facts { disk: self.facts.disk, ..facts };
         urgent
     }
 
     /// Answers whether that is news.
     pub(super) fn report(&mut self, fault: Fault, is_there: bool) -> bool {
         if is_there { self.faults.insert(fault) } else { self.faults.remove(&fault) }
+    }
+
+    /// Returns whether the fault has changed.
+    pub(super) fn report_disk(&mut self, times: Option<SyncTimes>, has_failed: bool) -> bool {
+        self.facts.disk = times;
+        self.report(Fault::Disk, has_failed)
     }
 
     pub(super) fn facts(&self) -> Facts {

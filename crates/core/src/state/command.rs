@@ -54,6 +54,15 @@ pub enum Command {
         /// The epoch that the proposer decided upon; if it has passed, the decision is stale and is refused.
         expected: Epoch,
     },
+    /// Like [`Command::SetPrimary`], for an automatic switchover. Starts a [`crate::switchover::Cooldown`].
+    SwitchPrimary {
+        /// The new primary.
+        node: NodeId,
+        /// The epoch that the proposer knew.
+        expected: Epoch,
+        /// The time on the proposer's clock.
+        at: crate::time::Timestamp,
+    },
     /// A node leaves for good; its number is not given away again.
     RemoveMember {
         /// Its number.
@@ -182,6 +191,7 @@ impl Command {
             Self::RaiseLevel { level } => *level,
             Self::SetGap { .. } => Level::GAPS,
             Self::SetSuspicion { .. } | Self::SetLabels { .. } => Level::CONTAINMENT,
+            Self::SwitchPrimary { .. } => Level::CONTAINMENT,
             Self::Database(..) => Level::TERMS,
             Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
             Self::Job(_) | Self::Shards { .. } => Level::TERMS,

@@ -29,6 +29,12 @@ pub struct Status {
     pub appointments: u64,
     /// Why the last appointment failed; null when it did not.
     pub appointment_error: Option<String>,
+    /// The median sync time of this node's disks in the last 15 seconds.
+    pub disk_sync_ms: u64,
+    /// Whether this node's disk is slow in comparison with those of a majority.
+    pub slow_disk: bool,
+    /// The time until another automatic switchover is allowed.
+    pub switchover_cooldown_ms: u64,
 }
 
 /// What a node has seen and decided.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use synapsedb_cluster::gossip::{Facts, Fault, MemberState, MemberView, View};
+use synapsedb_core::database::lag::{LagTracker, NodeLags};
 use synapsedb_core::failover::{Agent, NodeFacts};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::ClusterState;
@@ -15,6 +16,7 @@ pub(super) struct Observer {
     started: BTreeSet<NodeId>,
     epoch: Option<Epoch>,
     changed_ms: Option<u64>,
+    lag: LagTracker,
     /// What has changed since it was taken last, a sentence each.
     news: Vec<String>,
 }
@@ -41,6 +43,7 @@ impl Observer {
         if self.epoch.replace(state.epoch).is_some_and(|epoch| epoch != state.epoch) {
             self.changed_ms = Some(now_ms);
         }
+        let lags = self.lags(state, view, now_ms);
         let mut facts = BTreeMap::new();
         for node in state.active_nodes() {
             let Some(member) = view.members.get(&node) else {
@@ -71,7 +74,8 @@ impl Observer {
                 takes_writes,
                 has_failed: fault.is_some(),
                 short_of_space,
-                is_lagging: false,
+                lag_ms: lags.get(&node).copied().unwrap_or(0),
+                disk: member.facts.as_ref().and_then(|facts| facts.disk),
                 since_ms,
                 applied,
             };
@@ -93,6 +97,20 @@ impl Observer {
     /// When the primary changed last, if it did while this agent looked.
     pub(super) fn changed_ms(&self) -> Option<u64> {
         self.changed_ms
+    }
+
+    /// The replication lag of each member in the main database.
+    fn lags(&mut self, state: &ClusterState, view: &View, now_ms: u64) -> NodeLags {
+        let members: Vec<_> = state.active_nodes().collect();
+        let reports = members.iter().filter_map(|node| {
+            let member =
+                view.members.get(node).filter(|member| member.state == MemberState::Alive)?;
+            let facts = member.facts.as_ref()?;
+            let mut positions = facts.applied.clone();
+            positions.advance(*node, facts.published_lsn);
+            Some((*node, positions))
+        });
+        self.lag.update(now_ms, &members, reports.collect())
     }
 }
 

@@ -1,5 +1,7 @@
 //! The component's metrics: `synapsedb_failover_*`.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -12,6 +14,8 @@ pub(super) struct Metrics {
     pub(super) appointments: Counter,
     pub(super) appointment_failures: Counter,
     pub(super) registration_failures: Counter,
+    pub(super) disk_sync_seconds: Gauge<f64, AtomicU64>,
+    pub(super) slow_disk: Gauge,
 }
 
 impl Metrics {
@@ -46,6 +50,16 @@ impl Metrics {
             "synapsedb_failover_registration_failures",
             "Attempts to register this node that were not committed",
             metrics.registration_failures.clone(),
+        );
+        registry.register(
+            "synapsedb_failover_disk_sync_seconds",
+            "Median sync time of this node's disks in the last 15 seconds",
+            metrics.disk_sync_seconds.clone(),
+        );
+        registry.register(
+            "synapsedb_failover_slow_disk",
+            "1 while this node's disk is slow in comparison with those of a majority",
+            metrics.slow_disk.clone(),
         );
         metrics
     }

@@ -3,7 +3,7 @@
 //! **Runs on:** every node registers itself; the leader appoints the primary. **Invariant:** only a committed command
 //! changes anything, and a decision based on an outdated epoch is refused, so two leaders cannot appoint two primaries.
 
-use std::path::Path;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -14,14 +14,17 @@ use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::peers::BoxFuture;
 use synapsedb_cluster::{gossip, postgres};
+use synapsedb_core::disk::SyncTimes;
 use synapsedb_core::gap::IncompletePolicy;
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{Addresses, Command, Outcome};
-use synapsedb_core::{backoff, failover};
+use synapsedb_core::{backoff, failover, switchover};
 use synapsedb_replication as replication;
 use tokio::sync::watch;
 use utoipa::OpenApi as _;
 
 pub mod api;
+mod disk_probe;
 mod facts;
 mod faults;
 pub mod history;
@@ -31,9 +34,11 @@ mod task;
 #[cfg(test)]
 mod tests;
 
+pub use disk_probe::Directories;
 pub(crate) use facts::is_reachable;
 use history::History;
 use task::Task;
+pub(crate) use task::wall_clock;
 
 /// When the primary is replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +62,14 @@ pub struct Config {
     pub catch_up_ms: u64,
     /// A disk that takes longer for a small write has failed.
     pub disk_timeout_ms: u64,
+    /// The median sync time above which a disk can be slow; 0 disables the comparison.
+    pub slow_disk_ms: u64,
+    /// Whether the primary switches over to a healthy node with a higher priority.
+    pub failback: bool,
+    /// How long that node must have been healthy.
+    pub failback_delay_ms: u64,
+    /// The minimum interval between automatic switchovers. It doubles with each one.
+    pub switchover_cooldown_ms: u64,
     /// After the agent's start: how long a primary is left alone, until gossip has heard of everybody.
     pub settle_ms: u64,
     /// How long a proposal may take before it is made again.
@@ -78,8 +91,12 @@ impl Default for Config {
             incomplete_wait_ms: core.incomplete_wait_ms,
             reachable_age_ms: 500,
             lease_ms: 800,
-            catch_up_ms: 5_000,
+            catch_up_ms: core.catch_up_ms,
             disk_timeout_ms: 3_000,
+            slow_disk_ms: core.slow_disk_ms,
+            failback: false,
+            failback_delay_ms: 300_000,
+            switchover_cooldown_ms: 600_000,
             settle_ms: 1_500,
             propose_timeout_ms: 5_000,
             register_retry_ms: 100,
@@ -98,6 +115,16 @@ impl Config {
             incomplete_wait_ms,
             unready_ms: self.unready_ms,
             cooldown_ms: self.cooldown_ms,
+            catch_up_ms: self.catch_up_ms,
+            slow_disk_ms: self.slow_disk_ms,
+        }
+    }
+
+    fn switchover(&self) -> switchover::Config {
+        switchover::Config {
+            failover: self.core(),
+            cooldown_ms: self.switchover_cooldown_ms,
+            failback_delay_ms: self.failback.then_some(self.failback_delay_ms),
         }
     }
 
@@ -129,17 +156,29 @@ struct Environment {
     registration: watch::Receiver<Registration>,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// A member's greatest lag in any database.
-    lag_ms: Box<dyn Fn(synapsedb_core::ids::NodeId) -> u64 + Send + Sync>,
+    lag_ms: Box<dyn Fn(NodeId) -> u64 + Send + Sync>,
     /// Stands for election if no leader is heard.
     stand: Box<dyn Fn() + Send + Sync>,
+    /// Sets whether this node leaves the Raft leadership to the other nodes.
+    decline_leadership: Box<dyn Fn(bool) + Send + Sync>,
+    disk: watch::Receiver<SyncTimes>,
     propose: ProposeFn,
     history: Arc<History>,
+}
+
+/// The latest evaluation of the possible successors.
+#[derive(Default, PartialEq, Eq)]
+struct Successors {
+    ranks: BTreeMap<NodeId, failover::Rank>,
+    /// Set only on the leader.
+    plan: Option<switchover::Plan>,
 }
 
 /// Reads the component's status.
 #[derive(Clone)]
 pub struct Handle {
     status: watch::Receiver<api::Status>,
+    successors: watch::Receiver<Successors>,
     history: Arc<History>,
 }
 
@@ -158,13 +197,30 @@ impl Handle {
     pub fn is_registered(&self) -> bool {
         self.status.borrow().registered
     }
+
+    /// The rank of an active member as the next primary.
+    pub(crate) fn rank(&self, node: NodeId) -> Option<failover::Rank> {
+        self.successors.borrow().ranks.get(&node).copied()
+    }
+
+    /// Waits until this node is the leader and an automatic switchover is due.
+    pub(crate) async fn next_switchover(&self) -> switchover::Plan {
+        let mut successors = self.successors.clone();
+        loop {
+            let plan = successors.borrow_and_update().plan;
+            match plan {
+                Some(plan) => return plan,
+                None => task::changed(&mut successors).await,
+            }
+        }
+    }
 }
 
-/// Makes the component. `addresses` are where this node listens, `dir` is its directory.
+/// Makes the component. `addresses` are where this node listens.
 pub fn new(
     config: Config,
     addresses: Addresses,
-    dir: &Path,
+    directories: Directories,
     cluster: &ClusterHandles,
     postgres: &postgres::Handle,
     replication: &replication::Handle,
@@ -174,11 +230,19 @@ pub fn new(
     let (registration, learning) =
         registration::of_this_node(addresses, postgres, replication, raft, identity.node);
     let (leader, candidate) = (raft.clone(), raft.clone());
-    let faults = faults::Task::new(&config, dir, postgres, gossip);
     let seen = gossip.clone();
     let me = identity.node;
-    let proposer = raft.clone();
-    let history = Arc::new(History::open(Some(dir), identity.node));
+    let (proposer, voter) = (raft.clone(), raft.clone());
+    let history = Arc::new(History::open(Some(&directories.node), identity.node));
+    let (times, disk) = watch::channel(SyncTimes::default());
+    let disk_probe = disk_probe::Task {
+        directories,
+        timeout_ms: config.disk_timeout_ms,
+        health: postgres.health(),
+        gossip: gossip.clone(),
+        raft: raft.clone(),
+        times,
+    };
     let environment = Environment {
         history: history.clone(),
         state: raft.watch(),
@@ -187,6 +251,8 @@ pub fn new(
         is_leader: Box::new(move || leader.is_leader()),
         lag_ms: Box::new(move |node| databases.greatest_lag_ms(node)),
         stand: Box::new(move || candidate.stand_for_election()),
+        decline_leadership: Box::new(move |declines| _ = (&voter, declines)),
+        disk,
         propose: Arc::new(move |command| {
             let raft = proposer.clone();
             Box::pin(async move { Ok(raft.propose(command).await?) })
@@ -194,16 +260,17 @@ pub fn new(
     };
     let mut metrics = Registry::default();
     let (handle, task) = from_environment(config, identity.clone(), environment, &mut metrics);
-    let told = handle.clone();
+    let (told, warned) = (handle.clone(), handle.clone());
     Component::new(handle)
         .with_task("registration", |stop| learning.run(stop))
         .with_task("failover", |stop| task.run(stop))
-        .with_loop("faults", faults.run())
+        .with_loop("faults", faults::watch_server(postgres.health(), gossip.clone()))
+        .with_loop("disk probe", disk_probe.run())
         .with_readiness_check(
             "membership",
             registration::readiness_check(raft.clone(), identity.clone()),
         )
-        .with_warnings("failover", move || faults::warnings(&seen.view(), me))
+        .with_warnings("failover", move || faults::warnings(&seen.view(), me, &warned.status()))
         .with_metrics(metrics)
         .with_routes(Port::Raft, api::routes(history), api::Document::openapi())
         .with_status("failover", move || told.status())
@@ -216,9 +283,10 @@ fn from_environment(
     registry: &mut Registry,
 ) -> (Handle, Task) {
     let (sender, status) = watch::channel(api::Status::default());
+    let successors = watch::Sender::new(Successors::default());
     let metrics = metrics::Metrics::register(registry);
     (
-        Handle { status, history: environment.history.clone() },
-        Task { config, identity, environment, metrics, status: sender },
+        Handle { status, successors: successors.subscribe(), history: environment.history.clone() },
+        Task { config, identity, environment, metrics, status: sender, successors },
     )
 }

@@ -1,7 +1,7 @@
 //! The two loops: registering this node, and, on the leader, appointing the primary.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow, bail};
 use synapsedb_cluster::gossip::View;
@@ -9,15 +9,17 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::backoff::Backoff;
-use synapsedb_core::failover::{Agent, Decision, Facts, NodeFacts, decide};
+use synapsedb_core::failover::{Agent, Decision, Facts, NodeFacts, decide, has_slow_disk, rank};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome, Refusal};
+use synapsedb_core::switchover::Planner;
+use synapsedb_core::time::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::facts::{Observer, is_reachable};
 use super::metrics::Metrics;
-use super::{Config, Environment, api, registration};
+use super::{Config, Environment, Successors, api, registration};
 
 /// A committed registration becomes visible here within this time, or it is looked at again.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
@@ -32,6 +34,7 @@ pub struct Task {
     pub(super) environment: Environment,
     pub(super) metrics: Metrics,
     pub(super) status: watch::Sender<api::Status>,
+    pub(super) successors: watch::Sender<Successors>,
 }
 
 impl Task {
@@ -95,16 +98,16 @@ impl Task {
     /// Looks at the cluster round after round, and acts upon it while this node leads.
     async fn watch_over(&self) {
         let started = Instant::now();
-        let mut observer = Observer::default();
+        let (mut observer, mut planner) = (Observer::default(), Planner::default());
         let pause = Duration::from_millis(self.config.round_ms.max(1));
         loop {
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            self.round(&mut observer, now_ms).await;
+            self.round(&mut observer, &mut planner, now_ms).await;
             tick::rest(pause).await;
         }
     }
 
-    async fn round(&self, observer: &mut Observer, now_ms: u64) {
+    async fn round(&self, observer: &mut Observer, planner: &mut Planner, now_ms: u64) {
         let state = self.environment.state.borrow().clone();
         let view = self.environment.view.borrow().clone();
         // Also those who do not lead keep looking: whoever leads next knows since when things are as they are.
@@ -112,6 +115,13 @@ impl Task {
         let mut nodes = observer.look(&state, &view, self.identity.node, age, now_ms);
         observer.take_news().into_iter().for_each(|news| self.environment.history.note(news));
         self.show(state.primary, state.epoch.0);
+        for (node, facts) in &mut nodes {
+            facts.lag_ms = facts.lag_ms.max((self.environment.lag_ms)(*node));
+        }
+        let facts =
+            Facts { state: &state, nodes: &nodes, changed_ms: observer.changed_ms(), now_ms };
+        self.evaluate_disk(&facts);
+        self.evaluate_successors(&facts, planner);
         if !(self.environment.is_leader)() {
             // Of those who miss the primary, one stands: if it was the leader too, nobody replaces it until then.
             let first = nodes.iter().find(|(_, facts)| facts.reachable).map(|(node, _)| *node);
@@ -136,11 +146,6 @@ impl Task {
         if is_just_missed && !is_reachable(me, &state, &view, me, age / 2) {
             return self.decided(true, false);
         }
-        for (node, facts) in &mut nodes {
-            facts.is_lagging = (self.environment.lag_ms)(*node) > self.config.catch_up_ms;
-        }
-        let facts =
-            Facts { state: &state, nodes: &nodes, changed_ms: observer.changed_ms(), now_ms };
         match decide(&facts, &self.config.core()) {
             Decision::Keep => {
                 self.decided(true, false);
@@ -163,6 +168,40 @@ impl Task {
                     .await;
             }
         }
+    }
+
+    fn evaluate_disk(&self, facts: &Facts<'_>) {
+        let me = self.identity.node;
+        let is_slow = has_slow_disk(facts, &self.config.core(), me);
+        let sync_ms = self.environment.disk.borrow().median_ms;
+        // Every Raft commit waits for the leader's disk, including those of a switchover.
+        (self.environment.decline_leadership)(is_slow);
+        if is_slow != self.status.borrow().slow_disk {
+            let message = match is_slow {
+                true => format!("node {me} has a slow disk: a sync takes {sync_ms} ms"),
+                false => {
+                    format!("the disk of node {me} is no longer slower than those of a majority")
+                }
+            };
+            tracing::info!("failover: {message}");
+            self.environment.history.note(message);
+        }
+        self.metrics.slow_disk.set(i64::from(is_slow));
+        self.metrics.disk_sync_seconds.set(Duration::from_millis(sync_ms).as_secs_f64());
+        self.told(|status| (status.slow_disk, status.disk_sync_ms) = (is_slow, sync_ms));
+    }
+
+    fn evaluate_successors(&self, facts: &Facts<'_>, planner: &mut Planner) {
+        let (config, now) = (self.config.switchover(), wall_clock());
+        let ranks =
+            facts.state.active_nodes().map(|node| (node, rank(facts, &config.failover, node)));
+        let plan = planner.step(facts, now, &config).filter(|_| (self.environment.is_leader)());
+        let latest = Successors { ranks: ranks.collect(), plan };
+        self.successors.send_if_modified(|known| std::mem::replace(known, latest) != *known);
+        let cooldown = facts.state.switchover_cooldown;
+        let remaining_ms =
+            cooldown.map_or(0, |cooldown| cooldown.remaining_ms(now, config.cooldown_ms));
+        self.told(|status| status.switchover_cooldown_ms = remaining_ms);
     }
 
     /// Whether this agent has started too recently to replace the primary.
@@ -260,6 +299,12 @@ impl Task {
     }
 }
 
+/// The clock of the switchover cooldown.
+pub(crate) fn wall_clock() -> Timestamp {
+    let unix_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+    Timestamp::from_unix_us(i64::try_from(unix_us).unwrap_or(i64::MAX))
+}
+
 /// Why another primary is proposed.
 fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> String {
     let Some(before) = before else {
@@ -279,7 +324,7 @@ fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> Strin
 }
 
 /// Waits for a change; forever, if its source has gone.
-async fn changed<T>(receiver: &mut watch::Receiver<T>) {
+pub(super) async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -85,6 +85,8 @@ fn start(state: ClusterState) -> Cluster {
         is_leader: Box::new(move || sees.load(Ordering::Relaxed)),
         lag_ms: Box::new(|_| 0),
         stand: Box::new(|| {}),
+        disk: watch::channel(SyncTimes::default()).1,
+        decline_leadership: Box::new(|_| {}),
         propose: Arc::new(move |command| {
             let fail = fails
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))

@@ -42,7 +42,7 @@ pub struct SwitchoverBody {
     /// The present one: if another one is, nothing is done.
     #[serde(default)]
     pub leader: Option<NodeReference>,
-    /// The next one; without it, the one that is least behind.
+    /// The next one; without it, the best by disk speed, priority and replication lag.
     #[serde(default)]
     pub candidate: Option<NodeReference>,
     /// Also if transactions do not end within 15 seconds: they are rolled back.
@@ -100,7 +100,10 @@ async fn switchover(
             return ErrorBody::new("bad_request", error.to_string()).with(StatusCode::BAD_REQUEST);
         }
     };
-    match component.switch(SwitchoverRequest { from, to, force: body.force }).await {
+    match component
+        .switch(SwitchoverRequest { from, to, force: body.force, is_automatic: false })
+        .await
+    {
         Ok(done) => Json(SwitchedBody {
             message: format!("Successfully switched over to \"node-{}\"", done.to),
             primary: done.to.get(),

@@ -9,6 +9,7 @@
 //! resume on the old primary.
 
 mod api;
+mod automatic;
 mod links;
 mod maintenance;
 mod patroni;
@@ -59,6 +60,11 @@ const PATIENCE_MAX: u32 = 4;
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long it is tried.
 const TRIED_FOR: Duration = Duration::from_secs(15);
+/// How many syncs of the primary's disk are allowed for in addition to [`ENDED_WITHIN`] and to [`HELD_FOR`].
+const SYNCS_TO_END: u32 = 8;
+const SYNCS_TO_HOLD: u32 = 14;
+/// Longer sync times do not extend the pause further.
+const SYNC_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Asks an agent to hold new writes for some time, or to release them. The agent responds with the number of
 /// transactions that its clients have open on the primary.
@@ -90,10 +96,21 @@ struct HoldRequest {
 struct SwitchoverRequest {
     /// The primary that is to be replaced; without it, whichever there is.
     from: Option<NodeId>,
-    /// The next one; without it, the one that is nearest.
+    /// The next one; without it, the one with the best rank.
     to: Option<NodeId>,
     /// Also if transactions do not end in time: they are rolled back.
     force: bool,
+    /// Whether it respects a pause of failover and starts a cooldown.
+    is_automatic: bool,
+}
+
+impl SwitchoverRequest {
+    fn command(&self, node: NodeId, expected: Epoch) -> Command {
+        match self.is_automatic {
+            true => Command::SwitchPrimary { node, expected, at: failover::wall_clock() },
+            false => Command::SetPrimary { node, expected },
+        }
+    }
 }
 
 /// The result of a completed switchover.
@@ -166,6 +183,7 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
         .merge_from(maintenance::Document::openapi())
         .merge_from(patroni::Document::openapi());
     Component::new(Handle::new(shared.clone()))
+        .with_loop("automatic switchover", automatic::run(shared.clone()))
         .with_routes(Port::Raft, routes, document)
         .with_warnings("maintenance", move || shared.warnings())
 }
@@ -277,8 +295,7 @@ impl Switchover {
                     continue;
                 }
             };
-            let done = self.raft.propose(Command::SetPrimary { node: to, expected: state.epoch });
-            let done = done.await;
+            let done = self.raft.propose(request.command(to, state.epoch)).await;
             if let (Some((hold, _)), Ok(outcome)) = (held, &done) {
                 let changed = u64::from(*outcome == Outcome::Applied);
                 self.let_go(hold, state.epoch.0 + changed);
@@ -316,7 +333,7 @@ impl Switchover {
         force: bool,
         patience: u32,
     ) -> Result<(HoldRequest, Instant)> {
-        let (begun, held_for) = (Instant::now(), HELD_FOR * patience);
+        let (begun, (ended_within, held_for)) = (Instant::now(), self.time_limits(from, patience));
         let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (holder, primary) = (rand::random(), from);
         let hold = HoldRequest {
@@ -331,7 +348,7 @@ impl Switchover {
         };
         let settled = async {
             let mut open = self.hold(hold).await?;
-            while open > 0 && begun.elapsed() < ENDED_WITHIN * patience {
+            while open > 0 && begun.elapsed() < ended_within {
                 tokio::time::sleep(LOOKED_EVERY).await;
                 open = self.hold(HoldRequest { looks: true, ..hold }).await?;
             }
@@ -342,7 +359,7 @@ impl Switchover {
                 );
             }
             while !force && let count @ 1.. = self.prepared_at(from).await? {
-                if begun.elapsed() >= ENDED_WITHIN * patience {
+                if begun.elapsed() >= ended_within {
                     bail!(PreparedTransactions { node: from, count });
                 }
                 tokio::time::sleep(LOOKED_EVERY).await;
@@ -377,6 +394,14 @@ impl Switchover {
         }
     }
 
+    /// How long an attempt waits for open transactions, and how long it holds new ones.
+    fn time_limits(&self, primary: NodeId, factor: u32) -> (Duration, Duration) {
+        let view = self.gossip.view();
+        let disk = view.members.get(&primary).and_then(|member| member.facts.as_ref()?.disk);
+        let sync = Duration::from_millis(disk.map_or(0, |disk| disk.median_ms)).min(SYNC_TIME_MAX);
+        (ENDED_WITHIN * factor + sync * SYNCS_TO_END, HELD_FOR * factor + sync * SYNCS_TO_HOLD)
+    }
+
     /// Why a node's data is unfit for a primary. `force` overrides a gap only if no complete node is running.
     fn data_defect(&self, node: NodeId, force: bool) -> Option<String> {
         let (state, view) = (self.raft.state(), self.gossip.view());
@@ -398,6 +423,9 @@ impl Switchover {
     ) -> Result<(Option<NodeId>, NodeId), SwitchoverError> {
         let (state, view) = (self.raft.state(), self.gossip.view());
         let refused = |text: String| Err(SwitchoverError::Refused(text));
+        if request.is_automatic && state.paused {
+            return refused("failover is paused".to_owned());
+        }
         if let Some(from) = request.from
             && state.primary != Some(from)
         {
@@ -426,7 +454,8 @@ impl Switchover {
                 refused(format!("node {to} is not ready to accept writes (see synapsedb status)"))
             }
             wanted => {
-                let best = || fit.into_values().min_by_key(|node| state.soundness(*node));
+                let rank = |node: &NodeId| (state.soundness(*node), self.failover.rank(*node));
+                let best = || fit.into_values().min_by_key(rank);
                 let Some(to) = wanted.or_else(best) else {
                     return refused("no other node is ready to accept writes".to_owned());
                 };

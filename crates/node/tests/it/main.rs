@@ -91,6 +91,7 @@ mod schedulers;
 mod sequences;
 mod service;
 mod sharding;
+mod slow_disks;
 mod split;
 mod stale_reads;
 mod streaming;

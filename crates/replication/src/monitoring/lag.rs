@@ -50,6 +50,7 @@ pub(crate) fn facts(
         clock_set_back,
         short_of_space: recent.node.space.look(),
         fault: None,
+        disk: None,
         applied,
         received,
         wal_lsn,

@@ -18,8 +18,13 @@ use super::world::World;
 const SUSPECT_MS: u64 = 400;
 const DOWN_MS: u64 = 1_500;
 /// Shorter than the defaults, so that failovers overlap.
-const TIMEOUTS: failover::Config =
-    failover::Config { unready_ms: 200, cooldown_ms: 1_000, incomplete_wait_ms: 1_500 };
+const TIMEOUTS: failover::Config = failover::Config {
+    unready_ms: 200,
+    cooldown_ms: 1_000,
+    incomplete_wait_ms: 1_500,
+    catch_up_ms: 5_000,
+    slow_disk_ms: 0,
+};
 
 pub(super) struct Heartbeat {
     pub is_ready: bool,
@@ -110,7 +115,8 @@ impl Detector {
                 takes_writes: heartbeat.is_ready,
                 has_failed: false,
                 short_of_space: false,
-                is_lagging: false,
+                lag_ms: 0,
+                disk: None,
                 since_ms: self
                     .facts
                     .get(node)

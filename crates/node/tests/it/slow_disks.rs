@@ -1,0 +1,125 @@
+//! Slow and stalled disks, and the choice of the next primary.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use synapsedb_dev::machines::HostCluster;
+use synapsedb_dev::{Cluster, HttpPort, eventually};
+
+use crate::NOTICED;
+use crate::failover::{self, primary, router, says};
+
+const COUNT: &str = "update counted set v = v + 1";
+const SLOW: Duration = Duration::from_millis(500);
+
+/// Waits until a command prints `text`, whatever its exit status is.
+async fn prints(hosts: &HostCluster, host: u8, command: &str, text: &str) {
+    eventually(text, 2 * NOTICED, async || {
+        let (Ok(output) | Err(output)) = hosts.try_run(host, &[command]).await;
+        if output.contains(text) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
+/// Waits until the primary is `node`, according to node 2.
+async fn becomes_primary(cluster: &Cluster, node: u64) {
+    eventually(&format!("node {node} is the primary"), NOTICED, async || {
+        let current = primary(cluster.node(2)).await;
+        if current == node { Ok(()) } else { Err(format!("the primary is node {current}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_primary_switches_over_once_without_client_errors() {
+    let Some(hosts) = crate::hosts(3) else { return };
+    for host in 1..=3 {
+        // An overloaded machine must cause neither a failover nor a client timeout.
+        hosts.set_env(host, "SYNAPSEDB_FAILOVER__REACHABLE_AGE_MS", "5000");
+        hosts.set_env(host, "SYNAPSEDB_FAILOVER__DISK_TIMEOUT_MS", "10000");
+        hosts.set_env(host, "SYNAPSEDB_ROUTER__WRITE_WAIT_MS", "60000");
+    }
+    hosts.create(3).await;
+    let (old, endpoint) = (hosts.primary(1).await, hosts.write_endpoint(2));
+    let other = old % 3 + 1;
+    endpoint
+        .sql("create table counted (n int primary key, v int); insert into counted values (1, 0)")
+        .await;
+    let (session, is_done) = (endpoint.session().await, AtomicBool::new(false));
+    let writer = async {
+        let mut commits = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            session.rows(COUNT).await.unwrap();
+            commits += 1;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        commits
+    };
+    let faults = async {
+        hosts.set_sync_latency(old, SLOW);
+        prints(&hosts, other, "history", "became the primary through a switchover").await;
+        prints(&hosts, other, "status", "its disk is slow").await;
+        let new = hosts.primary(other).await;
+        assert_ne!(new, old);
+
+        // The slowness follows the primary.
+        hosts.set_sync_latency(old, Duration::ZERO);
+        hosts.set_sync_latency(new, SLOW);
+        prints(&hosts, old, "status", "failover.switchover_cooldown_ms").await;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        hosts.set_sync_latency(new, Duration::ZERO);
+        hosts.wait_healthy(old).await;
+        assert_eq!(hosts.primary(old).await, new);
+        is_done.store(true, Ordering::Relaxed);
+    };
+    let (commits, ()): (u64, ()) = tokio::join!(writer, faults);
+    assert_eq!(endpoint.value("select v from counted").await, commits.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_common_stall_keeps_the_primary_and_priority_selects_its_successor() {
+    let cluster = failover::cluster(|node| {
+        failover::tolerate_silence(node);
+        node.slow_disk(Duration::ZERO);
+        node.configure("failover.failback", true);
+        node.configure("failover.failback_delay_ms", 3_000);
+    })
+    .await;
+    let state = async || cluster.node(2).http(HttpPort::Raft, "/raft/status").await["state"].take();
+    for (node, priority) in [("1", 200), ("3", 150)] {
+        cluster.command(&["config", "set", "node.priority", &priority.to_string(), "--node", node]);
+        eventually("the priority is published", NOTICED, async || {
+            let labels = state().await["labels"].take();
+            if labels[node]["priority"] == priority { Ok(()) } else { Err(labels.to_string()) }
+        })
+        .await;
+    }
+    says(&cluster, &["status"], "HEALTHY").await;
+    let epoch = state().await["epoch"].take();
+    cluster.nodes().iter().for_each(|node| node.hang_disk(true));
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    cluster.nodes()[1..].iter().for_each(|node| node.hang_disk(false));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.node(1).hang_disk(false);
+    says(&cluster, &["history"], "node 1 reports: its disk is stalled").await;
+    says(&cluster, &["status"], "HEALTHY").await;
+    router(&cluster, 2).sql(COUNT).await;
+    cluster.all_show("select v from counted", &["1"]).await;
+    assert_eq!(state().await["epoch"], epoch);
+
+    cluster.node(1).kill_agent();
+    becomes_primary(&cluster, 3).await;
+    cluster.node(1).start();
+    becomes_primary(&cluster, 1).await;
+    says(&cluster, &["history"], "node 1 has a higher priority").await;
+
+    // The preferred successor lags.
+    let blocker = cluster.node(3).session().await;
+    blocker.rows("begin; lock table counted in share mode").await.unwrap();
+    router(&cluster, 2).sql(COUNT).await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    cluster.node(1).kill_agent();
+    becomes_primary(&cluster, 2).await;
+    blocker.rows("rollback").await.unwrap();
+    assert_eq!(router(&cluster, 2).value("select v from counted").await, "2");
+}
