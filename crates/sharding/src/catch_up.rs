@@ -40,11 +40,23 @@ pub(crate) async fn with_owners_at(agent: &Agent, called: Instant) -> Result<()>
     reach(agent, &target).await
 }
 
+/// Like [`with_owners`], but no client is waiting, so a dump that delays the apply workers can continue.
+pub(crate) async fn in_background(agent: &Agent) -> Result<()> {
+    let target = positions(agent).await?;
+    await_applied(agent, &target, || {}).await
+}
+
 /// Waits without a timeout until the apply workers have reached these positions.
 pub(crate) async fn reach(agent: &Agent, target: &VersionVector) -> Result<()> {
+    await_applied(agent, target, || agent.replication.background_ddl().shard_wait.record(true))
+        .await
+}
+
+async fn await_applied(agent: &Agent, target: &VersionVector, on_delay: impl Fn()) -> Result<()> {
     agent.replication.applied().expedite(target.iter());
     let mut visible = agent.replication.applied().watch_visible();
     while timeout(BLOCKED_MAX, visible.wait_for(|visible| visible.covers(target))).await.is_err() {
+        on_delay();
         let client = agent.replication.shared_sql().await?;
         client.query_again(include_str!("sql/end_blockers.sql"), &[]).await?;
     }

@@ -96,7 +96,7 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
             sleep(POLL).await;
         }
         if !state.shards.is_unused() {
-            catch_up::with_owners(agent).await?;
+            catch_up::in_background(agent).await?;
         }
         write(wanted).await?;
     }

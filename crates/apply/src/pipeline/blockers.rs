@@ -145,8 +145,8 @@ impl<'a> BlockerWatch<'a> {
     }
 }
 
-/// Whether commits can be waiting until this node has applied a transaction: the node owns shards, or the other nodes
-/// are too few for class `applied` or for the votes on a global transaction.
+/// Whether commits can be waiting until this node has applied a transaction: a client needs the node's shards, or the
+/// other nodes are too few for class `applied` or for the votes on a global transaction.
 fn delays_commits(recent: &RecentWrites, origin: NodeId, lsn: Lsn) -> bool {
     let (node, here) = (&recent.node, recent.node.identity.node);
     let (state, view) = (node.raft.state(), node.gossip.view());
@@ -157,7 +157,9 @@ fn delays_commits(recent: &RecentWrites, origin: NodeId, lsn: Lsn) -> bool {
     };
     let (members, ahead) =
         (state.active_nodes().count(), state.active_nodes().filter(has_applied).count());
-    state.shards.is_owner(here)
+    let is_awaited =
+        node.background_ddl.shard_wait.since().is_some() || !recent.branches.is_empty();
+    state.shards.is_owner(here) && is_awaited
         || state.shards.has_owners() && state.primary == Some(here)
         || !recent.branches.is_empty() && ahead < needed(members, 0)
         || node.activity.awaited(origin) == Class::Applied

@@ -7,7 +7,7 @@ use crate::NOTICED;
 use crate::orphans::bank::Bank;
 
 mod apply_errors;
-mod readers;
+pub(crate) mod readers;
 mod tenants;
 
 /// The primary and the two other nodes.

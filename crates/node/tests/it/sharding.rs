@@ -6,6 +6,7 @@ mod histories;
 mod local;
 mod partial;
 mod random;
+mod readers;
 mod routing;
 mod tables;
 

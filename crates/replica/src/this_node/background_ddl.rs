@@ -71,6 +71,8 @@ pub struct BackgroundDdl {
     pub apply_wait: DrainWait,
     /// The wait of a drain for a pending statement on one of its tables.
     pub build_wait: DrainWait,
+    /// The wait of a client until this node has applied the commits of the shard owners.
+    pub shard_wait: DrainWait,
     /// Kept here because an apply worker is restarted when its transaction times out.
     lock_waits: Mutex<BTreeMap<NodeId, LockWait>>,
 }

@@ -1,6 +1,5 @@
 //! Makes DDL in an additional database wait for the roles that it may name, which travel in the main database's stream.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use synapsedb_replica::this_node::scope::RoleBarrier;
 use super::instances::{Manager, POLL, WAIT_MAX};
 
 const SERVICE: &str = "databases.roles";
+const DIGEST: &str = "databases.roles_digest";
 /// How long a transaction may take to become visible on its origin, with the roles that it has created.
 const VISIBLE_WITHIN: Duration = Duration::from_millis(500);
 
@@ -25,6 +25,14 @@ pub(super) fn serve(manager: &Arc<Manager>) {
         manager,
         async |manager, _, (id, lsn): (DatabaseId, Lsn)| {
             publish(&manager, id, lsn).await.map_err(|error| format!("{error:#}"))
+        },
+    );
+    manager.cluster.peers.serve_json(
+        DIGEST,
+        manager,
+        async |manager, _, (id, lsn): (DatabaseId, Lsn)| {
+            publish(&manager, id, lsn).await.map_err(|error| format!("{error:#}"))?;
+            digest(&manager).await.map_err(|error| format!("{error:#}"))
         },
     );
 }
@@ -42,7 +50,7 @@ pub(super) fn barrier(manager: &Arc<Manager>, id: DatabaseId) -> RoleBarrier {
                 .map_or(lsn, |received| lsn.max(received.get(origin)));
             let caught_up = tokio::select! {
                 caught_up = catch_up(&manager, id, origin, through) => caught_up,
-                never = report_wait(&manager) => match never {},
+                () = await_equal_roles(&manager, id, origin, through) => synchronize(&manager).await,
             };
             // A statement that names a missing role is quarantined.
             if let Err(error) = caught_up {
@@ -53,12 +61,25 @@ pub(super) fn barrier(manager: &Arc<Manager>, id: DatabaseId) -> RoleBarrier {
     })
 }
 
-/// Makes the main database's readers give way as for a drain. A dump there would otherwise stop this database too.
-async fn report_wait(manager: &Manager) -> Infallible {
+/// Returns once this node has the origin's roles, although the main database lags. Until then, that database's readers
+/// give way as for a drain, because a dump there would stop this database too.
+async fn await_equal_roles(manager: &Manager, id: DatabaseId, origin: NodeId, lsn: Lsn) {
+    let (peers, request) = (&manager.cluster.peers, (id, lsn));
     loop {
-        tokio::time::sleep(10 * POLL).await;
+        tokio::time::sleep(25 * POLL).await;
+        if manager.node().is_up(origin)
+            && let Ok(wanted) = peers.call_json::<String>(origin, DIGEST, &request, WAIT_MAX).await
+            && digest(manager).await.is_ok_and(|own| own == wanted)
+        {
+            return;
+        }
         manager.node().background_ddl.apply_wait.record(true);
     }
+}
+
+async fn digest(manager: &Manager) -> Result<String> {
+    let client = manager.node().shared_sql().await?;
+    Ok(client.query_one_again(include_str!("sql/roles_digest.sql"), &[]).await?.get(0))
 }
 
 async fn catch_up(manager: &Manager, id: DatabaseId, origin: NodeId, lsn: Lsn) -> Result<()> {

@@ -10,16 +10,16 @@ use super::{await_rows, create_tenant, roles};
 use crate::NOTICED;
 use crate::orphans::bank::Bank;
 
-const ARCHIVE: &str =
+pub(crate) const ARCHIVE: &str =
     "create table archive as select id, repeat('x', 1000) as body from generate_series(1, 2000) id";
 /// Lets a test fail instead of waiting for the dump.
 const TIMEOUT: &str = "set lock_timeout = '90s'";
 
 /// A dump of table `archive` that stalls because its output is not read.
-struct Dump(Child);
+pub(crate) struct Dump(Child);
 
 impl Dump {
-    async fn start(server: &Server) -> Self {
+    pub(crate) async fn start(server: &Server) -> Self {
         await_rows(server, "select count(*) from archive", &["2000"]).await;
         let mut command = Command::new(programs(None).unwrap().join("pg_dump"));
         command.env("PGPASSWORD", &server.password).args(["-t", "archive", &server.url()]);
@@ -30,7 +30,7 @@ impl Dump {
     }
 
     /// Reads the output, and returns whether the dump has succeeded.
-    fn finish(self) -> bool {
+    pub(crate) fn finish(self) -> bool {
         self.0.wait_with_output().unwrap().status.success()
     }
 }
@@ -78,11 +78,14 @@ async fn dump_gives_way_to_commits_and_databases_that_wait_for_its_node() {
     assert_eq!(replica.value("select count(*) from archive").await, "0");
     dump.finish();
 
-    // DDL in another database needs the roles in the main database's stream.
+    // DDL in another database waits for the main database's stream only if that has new roles.
     let tenant = create_tenant(&bank, primary, "create table visit ()").await;
     endpoint.sql(&format!("drop table archive; {ARCHIVE}")).await;
     let dump = Dump::start(replica.server()).await;
     endpoint.sql("truncate archive").await;
+    tenant.sql("alter table visit add n int").await;
+    await_rows(&replica.server().in_database("tenant"), "select count(n) from visit", &["0"]).await;
+    assert_eq!(replica.value("select count(*) from archive").await, "2000");
     primary.agent_server().sql("create role guest").await;
     tenant.sql("grant select on visit to guest").await;
     let is_granted = "select has_table_privilege('guest', 'visit', 'select')";
