@@ -40,6 +40,7 @@ async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
     superuser.sql("alter database closed allow_connections false").await;
 
     let rows = write_across_wraparound(&cluster).await;
+    await_closed_again(cluster.node(1)).await;
     for node in cluster.nodes() {
         await_young_slots(node).await;
     }
@@ -104,7 +105,7 @@ async fn near_wraparound() -> Cluster {
     let initdb = bin_dir.join("initdb");
     std::fs::write(&initdb, include_str!("freezing/initdb.sh")).unwrap();
     std::fs::set_permissions(&initdb, std::fs::Permissions::from_mode(0o755)).unwrap();
-    // Verification and ANALYZE would resume the suspended databases.
+    // Verification would resume the suspended databases.
     disable_verification(&cluster);
     for node in cluster.nodes() {
         synapsedb_dev::transactions::tolerate_stalls(node);
@@ -147,6 +148,16 @@ async fn write_across_wraparound(cluster: &Cluster) -> usize {
         assert_eq!(node.value(EPOCH).await, "1");
     }
     2 + 10 * 2 * 55
+}
+
+/// The agent opens database `closed` only to advance its slot. The manual freeze then needs a login too.
+async fn await_closed_again(node: &Node) {
+    let state = "checkpoint; select datallowconn, age(catalog_xmin) < 50000
+        from pg_database join pg_replication_slots on datoid = oid where datname = 'closed'";
+    let superuser = node.agent_server();
+    eventually("the database is closed", NOTICED, async || superuser.shows(state, &["f|t"]).await)
+        .await;
+    superuser.sql("alter database closed allow_connections true").await;
 }
 
 async fn await_young_slots(node: &Node) {

@@ -1,5 +1,6 @@
 //! Resets `ALLOW_CONNECTIONS false` when it stalls other databases. The setting also locks out the agent, which then
 //! can neither receive nor apply the transactions that a new primary or a commit waits for, nor advance the slot.
+//! A database that is opened only for its slot is closed again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,16 @@ use super::survey::Observed;
 const SERVICE: &str = "databases.reopen";
 /// A commit has stalled if it is pending at both ends of this interval.
 const INTERVAL: Duration = Duration::from_secs(3);
+
+/// A change of `ALLOW_CONNECTIONS`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    /// Permanently, because the next commit or failover would stall again.
+    Open,
+    /// Until the slot has advanced.
+    OpenForFreezing,
+    Closed,
+}
 
 pub(super) fn serve(manager: &Arc<Manager>) {
     manager.cluster.peers.serve_json(
@@ -38,13 +49,21 @@ pub(super) async fn run(manager: &Manager) {
         let stalled = before.filter(|_| oldest() == before).and_then(|commit| {
             survey.databases.iter().find(|found| found.oid == commit.database)?.local.id
         });
-        if stalled.is_some() {
+        if let Some(id) = stalled {
+            // A commit without changes does not resume its database.
+            manager.entry(id).touch();
             reopen_everywhere(manager, stalled).await;
         }
         let is_unchecked =
             |id| manager.is_locked_out(id) && manager.may_have_orphans(&manager.entry(id));
-        let prevents_freezing = |id| survey.get(id).is_some_and(|found| found.prevents_freezing);
-        reopen_here(manager, |id| is_unchecked(id) || prevents_freezing(id)).await;
+        reopen_here(manager, is_unchecked).await;
+        for found in &survey.databases {
+            if found.prevents_freezing && may_block(manager, found) {
+                set_access(manager, found, Access::OpenForFreezing).await;
+            } else if found.is_reopened && may_close(manager, found) {
+                set_access(manager, found, Access::Closed).await;
+            }
+        }
     }
 }
 
@@ -62,12 +81,8 @@ pub(super) async fn reopen_everywhere(manager: &Manager, only: Option<DatabaseId
 async fn reopen_here(manager: &Manager, is_needed: impl Fn(DatabaseId) -> bool) {
     let survey = manager.last_survey();
     for found in &survey.databases {
-        if may_block(manager, found)
-            && found.local.id.is_some_and(&is_needed)
-            && let Err(error) = reopen(manager, found).await
-        {
-            let name = found.name();
-            tracing::warn!("could not allow connections to database \"{name}\": {error:#}");
+        if may_block(manager, found) && found.local.id.is_some_and(&is_needed) {
+            set_access(manager, found, Access::Open).await;
         }
     }
 }
@@ -82,22 +97,49 @@ fn may_block(manager: &Manager, found: &Observed) -> bool {
         && manager.entry(id).state.lock().holds.is_empty()
 }
 
-async fn reopen(manager: &Manager, found: &Observed) -> Result<()> {
+/// Whether the slot has advanced, and the agent needs no further login.
+fn may_close(manager: &Manager, found: &Observed) -> bool {
+    let Some(id) = found.local.id else { return false };
+    !found.delays_freezing && !found.has_next_slot && !manager.entry(id).state.lock().is_changing
+}
+
+async fn set_access(manager: &Manager, found: &Observed, access: Access) {
+    let name = found.name();
+    match (alter_database(manager, found, access).await, access) {
+        (Ok(false), _) => {}
+        (Ok(true), Access::Open) => tracing::warn!(
+            "set ALLOW_CONNECTIONS true for database \"{name}\" because the cluster is waiting for its replication; \
+             use REVOKE CONNECT to keep clients out"
+        ),
+        (Ok(true), Access::OpenForFreezing) => tracing::warn!(
+            "temporarily set ALLOW_CONNECTIONS true for database \"{name}\" because its replication slot prevents \
+             freezing in all databases; use REVOKE CONNECT to keep clients out"
+        ),
+        (Ok(true), Access::Closed) => {
+            tracing::info!("restored ALLOW_CONNECTIONS false for database \"{name}\"");
+        }
+        (Err(error), _) => {
+            tracing::warn!("could not change ALLOW_CONNECTIONS for database \"{name}\": {error:#}");
+        }
+    }
+}
+
+/// Returns whether the setting has changed. The same transaction records the duty to restore it.
+async fn alter_database(manager: &Manager, found: &Observed, access: Access) -> Result<bool> {
     // A synchronous commit could wait for the very database that is closed.
     let settings = [("lock_timeout", "1s"), ("synchronous_commit", "local")];
     let client = manager.node().sql_with("databases", &settings).await?;
-    if let Some(row) = client.query_opt(include_str!("sql/reopen.sql"), &[&found.oid]).await? {
-        let statement: String = row.get(0);
-        client.batch_execute(&statement).await?;
-        let reason = match found.prevents_freezing {
-            true => "its replication slot prevents freezing in all databases",
-            false => "the cluster is waiting for its replication",
-        };
-        tracing::warn!(
-            "set ALLOW_CONNECTIONS true for database \"{}\" because {reason}; \
-             use REVOKE CONNECT to keep clients out",
-            found.name()
-        );
+    let (opens, is_temporary) = (access != Access::Closed, access == Access::OpenForFreezing);
+    let row = client.query_opt(include_str!("sql/reopen.sql"), &[&found.oid, &opens]).await?;
+    let Some(row) = row else { return Ok(false) };
+    let (statement, version, is_open): (&str, &str, bool) = (row.get(0), row.get(1), row.get(2));
+    if opens && is_open {
+        return Ok(false);
     }
-    Ok(())
+    client.batch_execute(&format!("begin; {statement}")).await?;
+    client
+        .execute(include_str!("sql/record_reopened.sql"), &[&found.oid, &is_temporary, &version])
+        .await?;
+    client.batch_execute("commit").await?;
+    Ok(opens != is_open)
 }

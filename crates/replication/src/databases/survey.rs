@@ -22,6 +22,8 @@ pub(super) struct Observed {
     pub(super) local: LocalDatabase,
     /// `ALLOW_CONNECTIONS false`, which also applies to the agent.
     pub(super) refuses_connections: bool,
+    /// Whether the agent has overridden that setting temporarily.
+    pub(super) is_reopened: bool,
     /// The position of its slot; absent if the slot is missing or lost.
     pub(super) confirmed: Option<Lsn>,
     pub(super) has_next_slot: bool,
@@ -82,6 +84,7 @@ impl Survey {
                 oid: row.get("oid"),
                 local,
                 refuses_connections: row.get("refuses_connections"),
+                is_reopened: row.get("is_reopened"),
                 confirmed: None,
                 has_next_slot: false,
                 delays_freezing: false,

@@ -15,6 +15,8 @@ begin
     end if;
 end
 $table$;
+-- Whether the agent has allowed connections to advance the database's slot, and must disallow them again.
+call synapsedb.ensure_column('synapsedb.database', 'is_reopened', 'boolean');
 
 -- One row in an additional database, and none in the main database. Not replicated.
 create table if not exists synapsedb.additional_database (
