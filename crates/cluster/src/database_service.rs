@@ -35,7 +35,7 @@ pub trait DatabaseService: Send + Sync {
     /// Whether the database is known not to be replicated.
     fn is_local(&self, name: &str) -> bool;
 
-    /// The replication lag in each active additional database, by name.
+    /// The replication lag by name, in each additional database that is active or in which a node is stale.
     fn lags(&self) -> Arc<BTreeMap<String, NodeLags>>;
 
     /// Waits for a limited time until a new or suspended database on `node` is replicated.

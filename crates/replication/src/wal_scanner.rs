@@ -3,7 +3,7 @@
 //! The layout is that of `xlog_internal.h` and `xlogrecord.h` in PostgreSQL 15 to 18, with the default block size.
 
 use anyhow::{Result, ensure};
-use synapsedb_core::database::commits::CommitRecord;
+use synapsedb_core::database::commits::{CommitRecord, LatestWriters};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 
@@ -51,6 +51,7 @@ pub struct WalScanner {
     pub(crate) commits: Option<Vec<CommitRecord>>,
     /// The archived rows of other nodes, if they are collected.
     pub entries: Option<WalEntries>,
+    writers: LatestWriters,
     segment_bytes: u64,
     backup_start: Option<Lsn>,
     /// The next byte to parse.
@@ -164,6 +165,13 @@ impl WalScanner {
             Lsn(self.fragments[0].0)
         );
         self.position = self.position.next_multiple_of(ALIGNMENT);
+        let xid = u32::from_ne_bytes(field(&self.record, 4));
+        if xid != 0
+            && self.commits.is_some()
+            && let Some(database) = self.written_database()
+        {
+            self.writers.record(database, xid);
+        }
         match (self.record[17], self.record[16] & 0xF0) {
             SWITCH => self.position = self.position.next_multiple_of(self.segment_bytes),
             BACKUP_END => {
@@ -179,7 +187,7 @@ impl WalScanner {
                 let time = Timestamp(i64::from_ne_bytes(field(&self.record, self.main_data())));
                 self.summary.last_commit = self.summary.last_commit.max(Some(time));
                 self.collect_commit(info);
-                let (xid, start) = (u32::from_ne_bytes(field(&self.record, 4)), self.main_data());
+                let start = self.main_data();
                 if let Some(entries) = &mut self.entries {
                     entries.end_transaction(
                         Lsn(self.fragments[0].0),
@@ -190,7 +198,7 @@ impl WalScanner {
                 }
             }
             LOGICAL_MESSAGE => {
-                let (xid, start) = (u32::from_ne_bytes(field(&self.record, 4)), self.main_data());
+                let start = self.main_data();
                 if let Some(entries) = &mut self.entries {
                     entries.add_message(Lsn(self.fragments[0].0), xid, &self.record[start..]);
                 }
@@ -211,14 +219,46 @@ impl WalScanner {
             COMMIT_PREPARED => None,
             _ => return,
         };
+        let database = word(self.main_data() + 12);
         let commit = CommitRecord {
-            database: word(self.main_data() + 12),
+            database,
             xid,
             lsn: Lsn(self.fragments[0].0),
+            is_maintenance: xid.is_some_and(|xid| !self.writers.may_have_written(database, xid)),
         };
         if let Some(commits) = &mut self.commits {
             commits.push(commit);
         }
+    }
+
+    /// The database in which the record emits a message, or changes a sequence or rows other than statistics.
+    fn written_database(&self) -> Option<u32> {
+        const HEAP: u8 = 10;
+        const SEQUENCE: u8 = 15;
+        const MULTI_INSERT: (u8, u8) = (9, 0x50);
+        // It has no block, and accompanies an update of `pg_class`.
+        const TRUNCATE: u8 = 0x30;
+        const INPLACE: u8 = 0x70;
+        const HAS_IMAGE: u8 = 0x10;
+        const HAS_HOLE: u8 = 0x01;
+        const IS_COMPRESSED: u8 = 0x1C;
+        /// The initial filenodes of `pg_statistic`, `pg_statistic_ext_data` and their TOAST tables.
+        const STATISTICS: [u32; 4] = [2619, 2840, 3429, 3430];
+
+        let word = |offset| u32::from_ne_bytes(field(&self.record, offset));
+        match (self.record[17], self.record[16] & 0x70) {
+            LOGICAL_MESSAGE => return Some(word(self.main_data())),
+            (HEAP, operation) if operation != TRUNCATE && operation != INPLACE => {}
+            (SEQUENCE, _) | MULTI_INSERT => {}
+            _ => return None,
+        }
+        // The headers of the first block and its image precede the tablespace, the database and the filenode.
+        let [_, flags, .., image] = field::<9>(&self.record, RECORD_HEADER);
+        let mut offset = RECORD_HEADER + 4;
+        if flags & HAS_IMAGE != 0 {
+            offset += if image & HAS_HOLE != 0 && image & IS_COMPRESSED != 0 { 7 } else { 5 };
+        }
+        (!STATISTICS.contains(&word(offset + 8))).then(|| word(offset + 4))
     }
 
     /// The offset of the main data in a record without block references.

@@ -20,6 +20,28 @@ pub struct CommitRecord {
     pub xid: Option<u32>,
     /// Where the record starts.
     pub lsn: Lsn,
+    /// Whether it appears to have changed only statistics and storage, like `ANALYZE` and `VACUUM`. This is a hint,
+    /// because the transaction may have started before the scanned WAL.
+    pub is_maintenance: bool,
+}
+
+/// The newest transaction ID that has written in each database. It also covers subtransactions, whose IDs follow
+/// those of their parents.
+#[derive(Debug, Default)]
+pub struct LatestWriters(BTreeMap<u32, u32>);
+
+impl LatestWriters {
+    /// Records a write in the database with this OID.
+    pub fn record(&mut self, database: u32, xid: u32) {
+        if !self.may_have_written(database, xid) {
+            self.0.insert(database, xid);
+        }
+    }
+
+    /// False only if no write of the transaction has been recorded.
+    pub fn may_have_written(&self, database: u32, xid: u32) -> bool {
+        self.0.get(&database).is_some_and(|latest| latest.wrapping_sub(xid).cast_signed() >= 0)
+    }
 }
 
 /// The positions that release waiting commits.
@@ -44,6 +66,7 @@ pub struct CommitLedger {
     pub exempt: BTreeSet<u32>,
     released: BTreeMap<u32, Positions>,
     latest: BTreeMap<u32, Lsn>,
+    latest_write: BTreeMap<u32, Lsn>,
     pending: Vec<CommitRecord>,
 }
 
@@ -76,6 +99,10 @@ impl CommitLedger {
     pub fn committed(&mut self, commit: CommitRecord) {
         let latest = self.latest.entry(commit.database).or_default();
         *latest = commit.lsn.max(*latest);
+        if !commit.is_maintenance {
+            let latest = self.latest_write.entry(commit.database).or_default();
+            *latest = commit.lsn.max(*latest);
+        }
         let may_wait = match self.released.get(&commit.database) {
             Some(released) => released.apply <= commit.lsn,
             None => !self.is_exempt(commit.database),
@@ -116,6 +143,11 @@ impl CommitLedger {
     /// Whether the database has a commit at or after `lsn`.
     pub fn has_commit_since(&self, database: u32, lsn: Lsn) -> bool {
         self.latest.get(&database).is_some_and(|latest| *latest >= lsn)
+    }
+
+    /// Like [`Self::has_commit_since`], without the commits of [maintenance](CommitRecord::is_maintenance).
+    pub fn has_write_since(&self, database: u32, lsn: Lsn) -> bool {
+        self.latest_write.get(&database).is_some_and(|latest| *latest >= lsn)
     }
 
     /// The highest positions that may be reported.

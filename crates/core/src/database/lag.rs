@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::reconcile::lacks;
 use crate::ids::NodeId;
 use crate::version::VersionVector;
 
@@ -11,6 +12,37 @@ const SAMPLES_MAX: usize = 1024;
 
 /// The lag of each node, in milliseconds.
 pub type NodeLags = BTreeMap<NodeId, u64>;
+
+/// The lag of a node that lacks transactions of unknown age. It exceeds every limit.
+pub const UNKNOWN_LAG_MS: u64 = u64::MAX;
+
+/// The transactions that predate a [`LagTracker`], and the nodes that are known to have applied them.
+#[derive(Debug, Default)]
+pub struct Baseline {
+    /// The positions of the last suspension, or else of the first reports.
+    pub positions: Option<VersionVector>,
+    applied: BTreeMap<NodeId, VersionVector>,
+}
+
+impl Baseline {
+    /// Records what a node has applied.
+    pub fn record(&mut self, node: NodeId, applied: &VersionVector) {
+        self.applied.entry(node).or_default().merge(applied);
+    }
+
+    /// Whether a node has reported its positions.
+    pub fn has_report(&self, node: NodeId) -> bool {
+        self.applied.contains_key(&node)
+    }
+
+    /// Whether a node may lack one of the transactions. A node is thus stale before it returns.
+    pub fn is_stale(&self, node: NodeId, members: &[NodeId]) -> bool {
+        let origins = members.iter().copied().filter(|origin| *origin != node);
+        self.positions.as_ref().is_some_and(|positions| {
+            lacks(self.applied.get(&node).unwrap_or(&VersionVector::new()), positions, origins)
+        })
+    }
+}
 
 /// Records when transactions became known, until all members have applied them.
 #[derive(Debug, Default)]
@@ -92,6 +124,18 @@ mod tests {
         assert_eq!(update(tracker, 120, [3, 2, 0]), [0, 10, 20]);
         assert_eq!(update(tracker, 130, [0, 2, 2]), [0, 0, 0], "only a lost node has more");
         assert_eq!(update(tracker, 140, [3, 3, 2]), [0, 0, 30]);
+    }
+
+    #[test]
+    fn a_node_is_stale_until_it_reports_the_baseline() {
+        let nodes = [1, 2, 3].map(|number| NodeId::new(number).unwrap());
+        let at = |lsn| VersionVector::from_iter([(nodes[0], Lsn(lsn))]);
+        let mut baseline = Baseline { positions: Some(at(5)), ..Baseline::default() };
+        baseline.record(nodes[1], &at(4));
+        assert_eq!(nodes.map(|node| baseline.is_stale(node, &nodes)), [false, true, true]);
+        baseline.record(nodes[1], &at(5));
+        assert_eq!(nodes.map(|node| baseline.is_stale(node, &nodes)), [false, false, true]);
+        assert!(!baseline.is_stale(nodes[2], &nodes[1..]), "the origin has been removed");
     }
 
     #[test]

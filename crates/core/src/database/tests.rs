@@ -48,7 +48,12 @@ fn the_limit_stops_at_the_first_commit_that_may_be_awaited() {
     ledger.track([1, 2].into_iter(), false);
     assert_eq!(ledger.limit(), positions(0, 0));
     for (database, lsn) in [(9, 5), (1, 10), (2, 20)] {
-        ledger.committed(CommitRecord { database, xid: Some(database), lsn: Lsn(lsn) });
+        ledger.committed(CommitRecord {
+            database,
+            xid: Some(database),
+            lsn: Lsn(lsn),
+            is_maintenance: false,
+        });
     }
     ledger.scanned = Some(Lsn(30));
     assert_eq!(ledger.limit(), positions(10, 10));
@@ -69,11 +74,26 @@ fn commit_in_an_unadopted_database_is_held_until_it_ends() {
     assert_eq!(ledger.limit().flush, Lsn(5));
     ledger.track([].into_iter(), true);
     for (database, lsn) in [(20_000, 10), (30_000, 20)] {
-        ledger.committed(CommitRecord { database, xid: Some(database), lsn: Lsn(lsn) });
+        ledger.committed(CommitRecord {
+            database,
+            xid: Some(database),
+            lsn: Lsn(lsn),
+            is_maintenance: false,
+        });
     }
     ledger.scanned = Some(Lsn(30));
     ledger.track([].into_iter(), false);
     assert_eq!((ledger.limit().flush, ledger.unreplicated().count()), (Lsn(20), 1));
     ledger.release_ended(Lsn(30), |_| false);
     assert_eq!(ledger.limit().flush, Lsn(30));
+}
+
+#[test]
+fn writers_include_parent_transactions_across_wraparound() {
+    let mut writers = super::commits::LatestWriters::default();
+    for xid in [u32::MAX - 1, 4, 3] {
+        writers.record(1, xid);
+    }
+    assert_eq!([u32::MAX, 4, 5].map(|xid| writers.may_have_written(1, xid)), [true, true, false]);
+    assert!(!writers.may_have_written(2, 4));
 }

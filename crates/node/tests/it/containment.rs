@@ -8,6 +8,7 @@ use crate::orphans::bank::Bank;
 
 mod apply_errors;
 pub(crate) mod readers;
+mod suspension;
 mod tenants;
 
 /// The primary and the two other nodes.

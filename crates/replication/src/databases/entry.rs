@@ -110,9 +110,11 @@ pub(super) struct EntryState {
     pub(super) is_installed: bool,
     /// Whether the slot has been checked since the instance or the previous agent stopped.
     pub(super) is_parked: bool,
-    /// Whether the apply progress has been verified since then.
+    /// When the slot last passed commits without changes; absent if the last check found a change or failed.
+    pub(super) found_unchanged: Option<Instant>,
+    /// Whether the apply progress has been verified since the instance or the previous agent stopped.
     pub(super) is_progress_verified: bool,
-    /// When the slot was last advanced or replaced, or an attempt was made.
+    /// When the slot became replaceable after a suspension, or after the last attempt to replace it.
     pub(super) slot_moved: Option<Instant>,
     pub(super) stopped_ms: Option<u64>,
     /// The last instance found no orphans in the node's own stream up to here.

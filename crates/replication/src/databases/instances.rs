@@ -177,6 +177,11 @@ impl Manager {
         self.state().databases.active().any(|active| active == id)
     }
 
+    /// Whether a database without an instance is waiting for one.
+    pub(super) fn is_requested(&self, entry: &Entry) -> bool {
+        self.is_active(entry.id) || entry.is_used_within(IDLE_MIN)
+    }
+
     /// The number of active databases that are not ready for clients yet.
     pub(super) fn starting(&self) -> usize {
         let is_starting = |id: &DatabaseId| !self.entry(*id).is_ready.load(Ordering::Relaxed);
@@ -275,14 +280,19 @@ impl Manager {
         !self.received(entry).is_ok_and(|received| received.get(here) <= end.max(checked))
     }
 
-    /// Whether this node has not applied a transaction of another member up to `target`.
-    pub(super) fn lacks(&self, id: DatabaseId, target: &VersionVector) -> bool {
+    /// What this node has applied in a database, which may be suspended.
+    pub(super) fn applied(&self, id: DatabaseId) -> VersionVector {
         let mut applied =
             self.last_survey().get(id).map(|found| found.applied.clone()).unwrap_or_default();
         if let Some(instance) = self.entry(id).instance() {
             applied.merge(&instance.replication.applied().visible());
         }
-        reconcile::lacks(&applied, target, self.node().other_members().into_keys())
+        applied
+    }
+
+    /// Whether this node has not applied a transaction of another member up to `target`.
+    pub(super) fn lacks(&self, id: DatabaseId, target: &VersionVector) -> bool {
+        reconcile::lacks(&self.applied(id), target, self.node().other_members().into_keys())
     }
 
     /// Resumes the replication of a database if necessary, and returns its local instance.

@@ -1,21 +1,22 @@
-//! Derives each node's lag in the active databases from the nodes' reports, for the routing of reads and for failover.
+//! Derives each node's lag in the additional databases from its reports, for the routing of reads and for failover.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use synapsedb_cluster::gossip::{Facts, MemberState, View};
 use synapsedb_cluster::runtime::tick::lease_clock_ms;
-use synapsedb_core::database::lag::{LagTracker, NodeLags};
-use synapsedb_core::database::{DatabaseId, reconcile};
+use synapsedb_core::database::lag::{Baseline, LagTracker, NodeLags, UNKNOWN_LAG_MS};
+use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
 use synapsedb_core::version::VersionVector;
 
-/// The last measurement; empty while no additional database is active.
+/// The last measurement.
 #[derive(Default)]
 pub(super) struct Lags {
+    /// The active databases, and the suspended databases in which a node is stale.
     pub(super) by_name: Arc<BTreeMap<String, NodeLags>>,
-    /// The maximum over all databases, including the main database.
+    /// The greatest measured lag, including that of the main database; empty while no additional database is active.
     pub(super) greatest: NodeLags,
 }
 
@@ -23,22 +24,53 @@ pub(super) struct Lags {
 #[derive(Default)]
 pub(super) struct LagMonitor {
     trackers: BTreeMap<DatabaseId, LagTracker>,
-    /// The transactions that predate each tracker: the positions of the last suspension, or of the first reports.
-    untracked: BTreeMap<DatabaseId, VersionVector>,
+    baselines: BTreeMap<DatabaseId, Baseline>,
+    /// This node, until its cluster state includes the suspensions that it missed while it was down.
+    outdated: Option<NodeId>,
+    has_been_current: bool,
 }
 
 impl LagMonitor {
+    /// Takes this node if its cluster state is not current. Only the time after the agent's start matters.
+    pub(super) fn set_outdated(&mut self, node: Option<NodeId>) {
+        if !self.has_been_current {
+            self.baselines.clear();
+            (self.outdated, self.has_been_current) = (node, node.is_none());
+        }
+    }
+
     /// Discards the trackers of suspended and dropped databases.
     pub(super) fn prune(&mut self, state: &ClusterState) {
         let databases = &state.databases;
         self.trackers
             .retain(|id, _| databases.active().any(|active| id.is_main() || active == *id));
-        self.untracked.retain(|id, _| databases.existing.contains_key(id));
-        let suspended = databases
-            .existing
-            .iter()
-            .filter_map(|(id, database)| Some((*id, database.suspended.clone()?)));
-        self.untracked.extend(suspended);
+        self.baselines.retain(|id, _| databases.existing.contains_key(id));
+        for (id, database) in &databases.existing {
+            let baseline = self.baselines.entry(*id).or_default();
+            if database.suspended.is_some() {
+                baseline.positions.clone_from(&database.suspended);
+            }
+        }
+    }
+
+    /// The stale members, each with the databases in which it is stale.
+    pub(super) fn stale(&self, state: &ClusterState) -> BTreeMap<NodeId, Vec<DatabaseId>> {
+        let members: Vec<_> = state.active_nodes().collect();
+        let mut nodes = BTreeMap::<_, Vec<_>>::new();
+        for (id, baseline) in &self.baselines {
+            for &node in &members {
+                if self.outdated == Some(node) || baseline.is_stale(node, &members) {
+                    nodes.entry(node).or_default().push(*id);
+                }
+            }
+        }
+        nodes
+    }
+
+    pub(super) fn record_applied(&mut self, node: NodeId, applied: &DatabasePositions) {
+        for (id, positions) in applied {
+            self.baselines.entry(*id).or_default().record(node, positions);
+        }
     }
 
     /// `facts` returns what a node has just reported about an additional database.
@@ -56,31 +88,43 @@ impl LagMonitor {
                 .facts
                 .as_ref()
         };
-        let main = self.trackers.entry(DatabaseId::MAIN).or_default();
-        let mut greatest = main.update(now_ms, &members, positions(&members, main_facts));
+        let mut greatest = NodeLags::new();
+        if state.databases.active().next().is_some() {
+            let main = self.trackers.entry(DatabaseId::MAIN).or_default();
+            greatest = main.update(now_ms, &members, positions(&members, main_facts));
+        }
         let mut by_name = BTreeMap::new();
-        for id in state.databases.active() {
-            let reports = positions(&members, |node| facts(id, node));
-            if !self.untracked.contains_key(&id) {
-                for positions in reports.values() {
-                    self.untracked.entry(id).or_default().merge(positions);
+        for (&id, database) in &state.databases.existing {
+            let (baseline, mut lags) = (self.baselines.entry(id).or_default(), NodeLags::new());
+            if database.suspended.is_none() {
+                let reports = positions(&members, |node| facts(id, node));
+                let is_first = baseline.positions.is_none()
+                    && state.primary.is_none_or(|node| reports.contains_key(&node));
+                for (node, positions) in &reports {
+                    baseline.record(*node, positions);
+                    if is_first {
+                        baseline.positions.get_or_insert_default().merge(positions);
+                    }
                 }
+                lags = self.trackers.entry(id).or_default().update(now_ms, &members, reports);
             }
-            let mut lags = self.trackers.entry(id).or_default().update(now_ms, &members, reports);
             for (node, lag_ms) in &mut lags {
                 let maximum = greatest.entry(*node).or_default();
                 *maximum = (*lag_ms).max(*maximum);
-                // Only probe rows show how old the data of a node is that has been away.
-                let origins = members.iter().copied().filter(|origin| origin != node);
-                let probed = match facts(id, *node).zip(self.untracked.get(&id)) {
-                    Some((facts, untracked)) => {
-                        reconcile::lacks(&facts.applied, untracked, origins).then_some(facts)
-                    }
-                    None => main_facts(*node),
-                };
-                *lag_ms = probed.map_or(0, |facts| facts.lag_ms).max(*lag_ms);
+                if facts(id, *node).is_none() {
+                    *lag_ms = main_facts(*node).map_or(0, |facts| facts.lag_ms).max(*lag_ms);
+                }
             }
-            by_name.insert(state.databases.existing[&id].name.clone(), lags);
+            for &node in &members {
+                // Without this exception, a new agent would find all nodes stale, and the router would exclude none.
+                let is_trusted = state.primary == Some(node) && !baseline.has_report(node);
+                if self.outdated == Some(node) || baseline.is_stale(node, &members) && !is_trusted {
+                    lags.insert(node, UNKNOWN_LAG_MS);
+                }
+            }
+            if !lags.is_empty() {
+                by_name.insert(database.name.clone(), lags);
+            }
         }
         Lags { by_name: Arc::new(by_name), greatest }
     }

@@ -4,8 +4,8 @@
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
 //! **Layers:** `entry` · `lag` · `survey` ←
-//! `instances` ← `archive_hold` ← `contents` · `positions` · `reports` · `roles` ·
-//! `status` · `wal_watch` ← `clones` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
+//! `instances` ← `archive_hold` ← `contents` · `positions` · `roles` ·
+//! `status` · `wal_watch` ← `clones` · `reports` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
 //! `handle` · `suspension` ← `api` · `reseed` · `task` · `verification`
 
 mod admission;

@@ -15,6 +15,7 @@ use super::survey::Observed;
 
 const POSITIONS: &str = "databases.positions";
 const POSITIONS_OF_ONE: &str = "databases.positions_of_one";
+const APPLIED: &str = "databases.applied";
 const REACH: &str = "databases.reach";
 
 /// The databases whose commits a member publishes before it reports its positions.
@@ -33,6 +34,9 @@ pub(super) fn serve(manager: &Arc<Manager>) {
     });
     peers.serve_json(POSITIONS_OF_ONE, manager, async |manager, _, id: DatabaseId| {
         manager.own_positions(Publishing::One(id)).await.map_err(|error| format!("{error:#}"))
+    });
+    peers.serve_json(APPLIED, manager, async |manager, _, ids: Vec<DatabaseId>| {
+        Ok(manager.own_applied(&ids))
     });
     peers.serve_json(
         REACH,
@@ -68,6 +72,24 @@ impl Manager {
                 .peers
                 .call_json(node, POSITIONS, &(publishing != Publishing::None), limit)
                 .await
+        }
+    }
+
+    /// What a member has applied in these databases. An earlier release can report only what it has received.
+    pub(super) async fn applied_by(
+        &self,
+        node: NodeId,
+        ids: &[DatabaseId],
+        limit: Duration,
+    ) -> Result<DatabasePositions> {
+        if node == self.here() {
+            return Ok(self.own_applied(ids));
+        }
+        match self.cluster.peers.call_json(node, APPLIED, ids, limit).await {
+            Err(error) if is_unknown_service(&error) => {
+                self.positions(node, Publishing::None, limit).await
+            }
+            result => result,
         }
     }
 
@@ -112,6 +134,10 @@ impl Manager {
         target.retain(|id, _| only.is_none_or(|only| only == *id));
         self.reach_here(&target, limit).await?;
         Ok(target)
+    }
+
+    fn own_applied(&self, ids: &[DatabaseId]) -> DatabasePositions {
+        ids.iter().map(|id| (*id, self.applied(*id))).collect()
     }
 
     async fn own_positions(&self, publishing: Publishing) -> Result<DatabasePositions> {

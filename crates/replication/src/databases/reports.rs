@@ -57,6 +57,8 @@ pub(super) async fn run(manager: &Arc<Manager>) {
         (manager.cluster.raft.watch(), BTreeMap::<DatabaseId, Activity>::new());
     let mut lag = LagMonitor::default();
     loop {
+        // Checked before the state is read.
+        lag.set_outdated((!manager.cluster.raft.has_current_state()).then(|| manager.here()));
         let state = Arc::clone(&states.borrow_and_update());
         let ids: Vec<_> = state.databases.active().collect();
         lag.prune(&state);
@@ -64,14 +66,19 @@ pub(super) async fn run(manager: &Arc<Manager>) {
             manager.entry(*id).is_ready.store(false, Ordering::Relaxed);
         }
         active.retain(|id, _| ids.contains(id));
-        if ids.is_empty() {
+        let stale_nodes = lag.stale(&state);
+        if ids.is_empty() && stale_nodes.is_empty() {
             *manager.lags.lock() = Lags::default();
             if states.changed().await.is_err() {
                 sleep(INTERVAL).await;
             }
             continue;
         }
-        let (reports, mut pause) = (collect(manager).await, INTERVAL);
+        let (reports, ()) = tokio::join!(
+            async { if ids.is_empty() { BTreeMap::new() } else { collect(manager).await } },
+            query_stale_nodes(manager, &stale_nodes, &mut lag)
+        );
+        let mut pause = INTERVAL;
         let lags = lag.measure(&state, &manager.cluster.gossip.view(), |id, node| {
             reports.get(&node)?.1.get(&id)?.facts.as_ref()
         });
@@ -100,7 +107,27 @@ pub(super) async fn run(manager: &Arc<Manager>) {
                 }
             }
         }
-        tick::rest(pause).await;
+        tokio::select! {
+            () = tick::rest(pause) => {}
+            Ok(()) = states.changed(), if active.is_empty() => {}
+        }
+    }
+}
+
+/// The reports omit the databases whose replication does not run on a node.
+async fn query_stale_nodes(
+    manager: &Manager,
+    nodes: &BTreeMap<NodeId, Vec<DatabaseId>>,
+    lag: &mut LagMonitor,
+) {
+    let mut calls = Vec::new();
+    for (&node, ids) in nodes {
+        if manager.node().is_up(node) {
+            calls.push(async move { (node, manager.applied_by(node, ids, 2 * INTERVAL).await) });
+        }
+    }
+    for (node, applied) in join_all(calls).await {
+        lag.record_applied(node, &applied.unwrap_or_default());
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) const TEMPORARY_PREFIX: &str = "synapsedb_pending_";
 const RECORD: &str = include_str!("sql/record.sql");
 const FORGET: &str = include_str!("sql/forget.sql");
 pub(super) const DROP_SLOT: &str = include_str!("../lifecycle/sql/drop_slot.sql");
+/// Limits a new slot's wait for open transactions. The timeout is routine, and must not appear in the server's log.
+pub(super) const LIMIT_SLOT_WAIT: &str = "set lock_timeout = '50ms'; set log_min_messages = fatal";
 const OPTIONS: &str = include_str!("sql/options.sql");
 /// How long a database that was created in advance is kept without being registered.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(60);
@@ -243,8 +245,7 @@ async fn end_set_up(manager: &Manager, client: &Client, id: DatabaseId) -> Resul
 /// A new slot is preferred because the copy starts at older WAL.
 async fn create_slot(manager: &Manager, client: &Client, id: DatabaseId) -> Result<()> {
     let (slot, main) = (manager.slot(id), manager.slot(DatabaseId::MAIN));
-    // The timeout is routine, and must not appear in the server's log.
-    client.batch_execute("set lock_timeout = '50ms'; set log_min_messages = fatal").await?;
+    client.batch_execute(LIMIT_SLOT_WAIT).await?;
     let created = client
         .query("select from pg_create_logical_replication_slot($1, 'pgoutput')", &[&slot])
         .await;

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use super::entry::{Entry, Instance};
 use super::instances::{Manager, POLL, WAIT_MAX};
 use super::roles;
-use super::steps::DROP_SLOT;
+use super::steps::{DROP_SLOT, LIMIT_SLOT_WAIT};
 use super::survey::Observed;
 
 pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observed) -> Result<()> {
@@ -116,12 +116,21 @@ pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
     if has_failed { result } else { Ok(()) }
 }
 
-/// Advances the slot past the agent's own last commits, unless a change follows the end of the spool.
+/// Advances the slot past the agent's own last commits and those of maintenance, unless a change follows the end of
+/// the spool.
 pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> Result<()> {
     const ADVANCE: &str = queries::ADVANCE_SLOT;
+    let is_repeated = entry.state.lock().slot_moved.is_some();
+    entry.state.lock().found_unchanged = None;
     let client = client::connect(&manager.database(entry.id, found.name()).config).await?;
     let (slot, mut spool) = (manager.slot(entry.id), manager.own_spool(entry.id)?);
-    let (tail, end) = (spool.tail(), manager.scan_wal().await?);
+    let Some(end) = scan_wal_unless_requested(manager, entry).await? else { return Ok(()) };
+    let (tail, ledger) = (spool.tail(), &manager.node().scope.server.ledger);
+    if is_repeated
+        && found.confirmed.is_none_or(|lsn| ledger.lock().has_write_since(found.oid, lsn))
+    {
+        return Ok(());
+    }
     client.query(ADVANCE, &[&slot, &tail.end_lsn.to_string()]).await?;
     // A transaction that the server cannot decode is left to the publisher, like any other change.
     let changes =
@@ -130,6 +139,7 @@ pub(super) async fn park(manager: &Manager, entry: &Entry, found: &Observed) -> 
         spool.checkpoint(end, &tail.vector)?;
         spool.sync().await?;
         client.query(ADVANCE, &[&slot, &end.to_string()]).await?;
+        entry.state.lock().found_unchanged = Some(Instant::now());
     }
     Ok(())
 }
@@ -165,11 +175,14 @@ pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Obser
     let (client, slot) = (client::connect(&config).await?, manager.slot(entry.id));
     let next = format!("{slot}_next");
     if !found.has_next_slot {
+        if manager.is_requested(entry) {
+            client.batch_execute(LIMIT_SLOT_WAIT).await?;
+        }
         let start = create_slot(manager, &client, &next).await?;
-        manager.scan_wal().await?;
+        let is_scanned = scan_wal_unless_requested(manager, entry).await?.is_some();
         let mut spool = manager.own_spool(entry.id)?;
         let is_later = Some(start) > found.confirmed && start >= spool.tail().end_lsn;
-        if is_later && !manager.has_unread_commits(found) {
+        if is_scanned && is_later && !manager.has_unread_commits(found) {
             spool.checkpoint(start, &spool.tail().vector)?;
             spool.sync().await?;
             client.query(DROP_SLOT, &[&slot]).await?;
@@ -178,6 +191,20 @@ pub(super) async fn replace_slot(manager: &Manager, entry: &Entry, found: &Obser
     client.query(include_str!("sql/restore_slot.sql"), &[&slot, &next]).await?;
     client.query(DROP_SLOT, &[&next]).await?;
     Ok(())
+}
+
+/// [`Manager::scan_wal`], or `None` if a slow scan would delay the start of the database.
+async fn scan_wal_unless_requested(manager: &Manager, entry: &Entry) -> Result<Option<Lsn>> {
+    let requested = async {
+        sleep(25 * POLL).await;
+        while !manager.is_requested(entry) {
+            sleep(POLL).await;
+        }
+    };
+    tokio::select! {
+        end = manager.scan_wal() => end.map(Some),
+        () = requested => Ok(None),
+    }
 }
 
 /// Creates a slot that retains only recent WAL and transaction IDs, and returns its position.
@@ -190,7 +217,11 @@ async fn create_slot(manager: &Manager, client: &Client, name: &str) -> Result<L
     let row = match created {
         // Overlapping write transactions can delay every creation, while the main database's slot advances. A copy also
         // needs only one free slot.
-        Err(error) if error.code().is_some_and(|code| matches!(code.code(), "57014" | "53400")) => {
+        Err(error)
+            if error
+                .code()
+                .is_some_and(|code| matches!(code.code(), "57014" | "55P03" | "53400")) =>
+        {
             client.query(DROP_SLOT, &[&name]).await?;
             let copy = "select lsn::text from pg_copy_logical_replication_slot($1, $2)";
             client.query_one(copy, &[&manager.slot(DatabaseId::MAIN), &name]).await?

@@ -30,6 +30,8 @@ const BACKGROUND_MAX: usize = 4;
 /// The slot of a suspended database is replaced when it retains this much WAL, or has held back vacuum this long.
 const SLOT_LAG_BYTES: u64 = 64 << 20;
 const SLOT_AGE_MAX: Duration = Duration::from_secs(600);
+/// Before a start, replacing the slot is faster than decoding this much WAL of other databases.
+const START_LAG_BYTES: u64 = 4 << 20;
 /// Only a running instance closes and prunes terms.
 const ENDED_TERMS_MAX: usize = 8;
 
@@ -221,7 +223,7 @@ impl Reconciler<'_> {
                 }
                 None
             }
-            (None, None) => Some(Operation::Start),
+            (None, None) => Some(self.prepare_start(entry, found, survey.wal)),
             (_, Some(_)) if entry.is_used_within(IDLE_MIN) => Some(Operation::Resume),
             (Some(_), Some(_)) => Some(Operation::Stop),
             (None, Some(positions)) => {
@@ -239,6 +241,16 @@ impl Reconciler<'_> {
         }
     }
 
+    /// Tries once to skip the WAL that other databases have written during the suspension.
+    fn prepare_start(&self, entry: &Entry, found: &Observed, wal: Lsn) -> Operation {
+        let is_replaceable = entry.state.lock().slot_moved.take().is_some();
+        let is_worthwhile = !found.is_written
+            && !found.refuses_connections
+            && !self.manager.has_unread_commits(found)
+            && found.confirmed.is_some_and(|slot| wal.bytes_since(slot) > START_LAG_BYTES);
+        if is_replaceable && is_worthwhile { Operation::ReplaceSlot } else { Operation::Start }
+    }
+
     /// The background operation for a suspended database.
     fn maintain(
         &mut self,
@@ -249,22 +261,32 @@ impl Reconciler<'_> {
     ) -> Option<Operation> {
         let (is_dirty, is_crowded) =
             (self.manager.has_unread_commits(found), self.manager.is_crowded());
-        let is_scanned = self
-            .manager
-            .node()
-            .scope
-            .server
-            .ledger
-            .lock()
-            .scanned
-            .is_some_and(|scanned| wal.bytes_since(scanned) < SLOT_LAG_BYTES / 64);
+        let (is_scanned, has_write, is_awaited) = {
+            let ledger = self.manager.node().scope.server.ledger.lock();
+            (
+                ledger.scanned.is_some_and(|lsn| wal.bytes_since(lsn) < SLOT_LAG_BYTES / 64),
+                found.confirmed.is_none_or(|slot| ledger.has_write_since(found.oid, slot)),
+                ledger.is_pending(found.oid),
+            )
+        };
         // Unpublished commits of this node cannot wait: they may be delaying the commits of all databases.
         let must_wait = has_work && !is_dirty && self.manager.starting() >= STARTING_MAX;
         let mut state = entry.state.lock();
         if !has_work && !state.is_parked && found.confirmed.is_some() {
             state.is_parked =
                 is_scanned && (!is_dirty || self.operations.len() < 2 * BACKGROUND_MAX);
+            state.found_unchanged = Some(Instant::now());
             return (state.is_parked && is_dirty).then_some(Operation::Park);
+        }
+        // VACUUM and ANALYZE need no instance. Other catalog changes do, because it polls for those without triggers.
+        if is_dirty
+            && !has_work
+            && !has_write
+            && let Some(checked) = state.found_unchanged
+        {
+            let is_due = checked.elapsed() > IDLE_MIN && self.operations.len() < BACKGROUND_MAX;
+            return (is_due && !is_awaited && !found.refuses_connections)
+                .then_some(Operation::Park);
         }
         if has_work || is_dirty {
             let is_due = !must_wait
@@ -304,6 +326,15 @@ async fn attempt(
     tracing::debug!(database = manager.name_of(entry.id), "{operation:?}");
     let is_start = operation == Operation::Start;
     let is_step = matches!(operation, Operation::Step(_));
+    let is_optional = match operation {
+        Operation::Park | Operation::VerifyProgress => true,
+        Operation::ReplaceSlot => survey.get(entry.id).is_some_and(|found| !found.has_next_slot),
+        Operation::Step(_)
+        | Operation::CreateInAdvance(_)
+        | Operation::Start
+        | Operation::Stop
+        | Operation::Resume => false,
+    };
     let Err(error) = perform(&manager, &entry, operation, &survey).await else {
         entry.state.lock().failure.take_if(|_| !is_start);
         return entry;
@@ -327,7 +358,7 @@ async fn attempt(
     let count = earlier.map_or(0, |(count, _)| count).saturating_add(1);
     entry.state.lock().failure = Some((count, error));
     let retry_at = Instant::now() + (INTERVAL / 2).saturating_mul(count).min(pause_max);
-    while Instant::now() < retry_at {
+    while Instant::now() < retry_at && !(is_optional && manager.is_requested(&entry)) {
         sleep(INTERVAL / 2).await;
         // A holder waits for the end of this pause. A step would be retried despite the hold.
         if !is_step && !entry.state.lock().holds.is_empty() {

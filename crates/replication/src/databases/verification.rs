@@ -19,6 +19,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const RESUME_COST_MS: u64 = 2_000;
 /// After this time, another database gets its turn. The pass continues later.
 const TURN_MAX: Duration = Duration::from_secs(600);
+/// A database counts as being read if two samples within this time find a client, so a single query does not count.
+const READ_WINDOW: Duration = Duration::from_secs(600);
 
 pub(super) fn serve(manager: &Arc<Manager>) {
     manager.cluster.peers.serve_json(SERVICE, manager, async |manager, _, (): ()| {
@@ -30,6 +32,7 @@ pub(super) fn serve(manager: &Arc<Manager>) {
 pub(super) async fn run(manager: &Manager) {
     let percent = manager.node().config.verify.background_percent;
     let (epoch, mut budget, mut turns) = (Instant::now(), Budget::new(percent), BTreeMap::new());
+    let mut last_queried = BTreeMap::new();
     let now_ms = || epoch.elapsed().as_millis() as u64;
     loop {
         tick::rest(INTERVAL).await;
@@ -40,7 +43,7 @@ pub(super) async fn run(manager: &Manager) {
         {
             continue;
         }
-        let Some(id) = choose(manager, &mut turns).await else { continue };
+        let Some(id) = choose(manager, &mut turns, &mut last_queried).await else { continue };
         if let Err(error) = verify(manager, id).await {
             tracing::debug!("could not verify database \"{}\": {error:#}", manager.name_of(id));
         }
@@ -61,8 +64,9 @@ fn may_verify(manager: &Manager, additional: usize) -> bool {
 async fn choose(
     manager: &Manager,
     turns: &mut BTreeMap<DatabaseId, SystemTime>,
+    last_queried: &mut BTreeMap<String, Instant>,
 ) -> Option<DatabaseId> {
-    let (state, mut queried) = (manager.state(), BTreeSet::new());
+    let (state, mut queried) = (manager.state(), BTreeSet::<String>::new());
     turns.retain(|id, _| state.databases.existing.contains_key(id));
     if state.databases.existing.values().all(|database| database.suspended.is_none()) {
         return None;
@@ -73,6 +77,8 @@ async fn choose(
             manager.cluster.peers.call_json::<Vec<String>>(peer, SERVICE, &(), INTERVAL).await;
         queried.extend(names.unwrap_or_default());
     }
+    last_queried.retain(|_, sampled| sampled.elapsed() < READ_WINDOW);
+    queried.retain(|name| last_queried.insert(name.clone(), Instant::now()).is_some());
     let (ended, mut candidates) = (|id| last_pass(&manager.spool_dir(id)), Vec::new());
     for (id, database) in
         state.databases.existing.iter().filter(|(_, database)| database.suspended.is_some())

@@ -10,6 +10,9 @@ select r.oid, s.confirmed_flush_lsn::text as confirmed,
         select datid from pg_catalog.pg_stat_get_activity(null)
         where backend_type = 'client backend' and (backend_xid is not null or wait_event = 'PgSleep')
             and application_name not like 'synapsedb %'
+            -- VACUUM and ANALYZE have nothing to replicate, but their commits can wait.
+            and (state = 'active' and xact_start >= query_start and wait_event is distinct from 'SyncRep'
+                and query ~* '^[[:space:]]*(vacuum|analy[sz]e)[^;]*[;[:space:]]*$') is not true
         union all select dbid from pg_catalog.pg_prepared_xact()) is true as is_written,
     nullif(pg_catalog.concat_ws(' ', d.xmin,
         (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_db_role_setting where setdatabase = r.oid),

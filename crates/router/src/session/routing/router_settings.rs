@@ -165,7 +165,11 @@ impl Routing {
     fn with_lagging_nodes(&self, context: &SessionContext, mut text: String) -> String {
         if context.entry.client.endpoint != Endpoint::Write {
             for (node, ms) in context.worker.routes.behind(&context.account.database) {
-                text.push_str(&format!("; node {node} is {ms} ms behind and excluded from reads"));
+                let lag = match ms {
+                    synapsedb_core::database::lag::UNKNOWN_LAG_MS => "catching up".to_owned(),
+                    ms => format!("{ms} ms behind"),
+                };
+                text.push_str(&format!("; node {node} is {lag} and excluded from reads"));
             }
         }
         text
