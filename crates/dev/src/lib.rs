@@ -27,6 +27,7 @@ pub mod monitoring;
 mod native;
 pub mod neighbors;
 pub mod node;
+pub mod outages;
 pub mod place;
 pub mod ports;
 pub mod postgres;

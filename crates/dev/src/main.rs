@@ -9,8 +9,8 @@ use clap::{Parser, Subcommand};
 use synapsedb_dev::causality::{self, Workload};
 use synapsedb_dev::chaos::{self, Fault};
 use synapsedb_dev::{
-    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, neighbors, reach,
-    regress, sim, tidy, warehouses,
+    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, neighbors,
+    outages, reach, regress, sim, tidy, warehouses,
 };
 
 /// The developer's commands.
@@ -67,6 +67,8 @@ enum Task {
         options: failover::Options,
         #[command(flatten)]
         neighbor_options: neighbors::Options,
+        #[command(flatten)]
+        host_options: outages::Options,
         /// `sharding`: stores each shard on this number of nodes.
         #[arg(long, value_parser = clap::value_parser!(u16).range(2..=3))]
         replicas: Option<u16>,
@@ -123,6 +125,8 @@ enum Subject {
     Sharding,
     /// A ledger during faults in other tables and databases.
     Neighbors,
+    /// Ledgers on separate hosts during power losses, network faults, slow disks and crashes.
+    Hosts,
 }
 
 #[derive(Subcommand)]
@@ -177,11 +181,7 @@ fn main() -> ExitCode {
 fn run(task: Task) -> Result<()> {
     match task {
         Task::Check => check(),
-        Task::Fix => {
-            let fix = ["--fix", "--allow-dirty", "--allow-staged"];
-            cargo(&[["clippy", "--workspace", "--all-targets"], fix].concat())?;
-            cargo(&["fmt", "--all"])
-        }
+        Task::Fix => fix(),
         Task::Tidy => check_tidy(),
         Task::Test { filter: Some(filter) } => {
             let runner: &[_] = if has_nextest() { &["nextest", "run"] } else { &["test"] };
@@ -201,6 +201,10 @@ fn run(task: Task) -> Result<()> {
         Task::Soak { subject: Subject::Neighbors, neighbor_options, seed, .. } => {
             let seed = seed.unwrap_or_else(rand::random);
             async_run(neighbors::run(release_binary()?, neighbor_options, seed))
+        }
+        Task::Soak { subject: Subject::Hosts, options, host_options, seed, .. } => {
+            let (older, seed) = (options.update_from.as_deref(), seed.unwrap_or_else(rand::random));
+            async_run(outages::run(release_binary()?, &host_options, older, seed))
         }
         Task::Soak { subject: Subject::Sharding, options, replicas, .. } => {
             let older = options.update_from.as_deref();
@@ -282,6 +286,12 @@ fn check() -> Result<()> {
     cargo(&["fmt", "--all", "--check"])?;
     cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"])?;
     check_tidy()
+}
+
+fn fix() -> Result<()> {
+    let fix = ["--fix", "--allow-dirty", "--allow-staged"];
+    cargo(&[["clippy", "--workspace", "--all-targets"], fix].concat())?;
+    cargo(&["fmt", "--all"])
 }
 
 fn check_tidy() -> Result<()> {

@@ -114,6 +114,7 @@ pub struct Options {
     delay_ms: u64,
     /// `failover`: creates the cluster with this older binary, and updates it node by node with a failover before
     /// each step. The requested faults follow the update. `sharding`: the same without failovers and faults.
+    /// `hosts`: a rolling update and the replacement of a lost host, instead of the faults.
     #[arg(long, value_name = "BINARY")]
     pub update_from: Option<PathBuf>,
     /// `failover`: the faults hit a node beside the primary, while its client holds locks on the primary.

@@ -3,11 +3,12 @@
 use std::fs;
 use std::io::{Seek as _, Write as _};
 use std::ops::Deref;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use serde_json::Value;
 
@@ -94,6 +95,15 @@ impl HostCluster {
         *self.host(host).program.lock() = installed;
     }
 
+    /// Fails if a host's agent does not run the binary that was installed last.
+    pub(crate) fn check_agent_is_current(&self, host: u8) -> Result<()> {
+        let pid = fs::read_to_string(self.node_directory(host).join("agent.pid"))?;
+        let running = fs::metadata(format!("/proc/{}/exe", pid.trim()))?;
+        let installed = fs::metadata(self.host(host).program.lock().as_path())?;
+        ensure!(running.ino() == installed.ino(), "host {host} still runs the older binary");
+        Ok(())
+    }
+
     /// Sets an environment variable for a host's later commands and the agents that they start.
     pub fn set_env(&self, host: u8, name: &str, value: &str) {
         self.host(host).environment.lock().insert(name.to_owned(), value.into());
@@ -165,7 +175,7 @@ impl HostCluster {
             let client = crate::http::builder().no_proxy().timeout(HTTP_TIMEOUT).build()?;
             let response = client.get(url).send()?;
             let (status, text) = (response.status(), response.text()?);
-            anyhow::ensure!(status.is_success(), "{status}: {text}");
+            ensure!(status.is_success(), "{status}: {text}");
             Ok(serde_json::from_str(&text)?)
         };
         let response = tokio::task::spawn_blocking(move || in_network(&network, get)).await;

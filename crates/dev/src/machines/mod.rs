@@ -215,10 +215,10 @@ pub fn address(number: u8) -> String {
 }
 
 /// Runs `work` on a new thread in a network namespace. Sockets that it creates remain in that namespace.
-pub(crate) fn in_network<T: Send>(
-    network: &Path,
-    work: impl FnOnce() -> Result<T> + Send,
-) -> Result<T> {
+///
+/// # Errors
+/// The namespace cannot be entered, or `work` fails.
+pub fn in_network<T: Send>(network: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let file = File::open(network).context("could not open the network namespace")?;
     let enter = move || -> Result<T> {
         move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;

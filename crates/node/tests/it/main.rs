@@ -74,6 +74,7 @@ mod node_ids;
 mod not_replicated;
 mod operations;
 mod orphans;
+mod outages;
 mod outcome;
 mod policies;
 mod prepared_operations;
