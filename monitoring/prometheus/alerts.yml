@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "Raft has no quorum: failover and membership changes are impossible"
           manual: docs/monitoring.md#nomajority
+      - alert: SlowDisk
+        expr: "synapsedb_failover_slow_disk > 0"
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} is much slower than those of the other nodes"
+          manual: docs/monitoring.md#slowdisk
       - alert: RowsAreLate
         expr: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes) > 10000"
         for: 2m

@@ -50,6 +50,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "SlowDisk",
+        watched: "synapsedb_failover_slow_disk",
+        condition: "> 0",
+        lasting: "1m",
+        severity: "warning",
+        summary: "The disk of {{ $labels.node }} is much slower than those of the other nodes",
+        quiet: "",
+    },
+    Alert {
         name: "RowsAreLate",
         // `lag_bytes` is absent while the origin is down, when `lag_ms` measures its downtime.
         watched: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes)",

@@ -13,7 +13,7 @@ use super::{DataDir, api, print_line};
 pub(super) struct Arguments {
     #[command(flatten)]
     data: DataDir,
-    /// Node to make the primary [default: the node with the least lag]
+    /// Node to make the primary [default: chosen by health, priority and lag]
     #[arg(long, value_name = "N")]
     to: Option<u16>,
     /// Roll back open transactions on the old primary instead of waiting for them
