@@ -5,7 +5,7 @@
 //! `Config`, `Handle`, `new`), `task.rs` (its loop) and `api.rs` (its routes and their JSON). See [`component`].
 //!
 //! **Layers:** `audit` · `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `tls` ←
-//! `http` ← `postgres` ← `peers` ← `duplicate_agent` · `gossip` · `raft` ←
+//! `http` ← `postgres` ← `peers` ← `duplicate_agent` · `gossip` · `raft` · `relocation` ←
 //! `handles` · `maintenance_service` · `members` · `replication_service` · `shard_service` · `transaction_service` ←
 //! `database_service`
 
@@ -25,6 +25,7 @@ pub mod os;
 pub mod peers;
 pub mod postgres;
 pub mod raft;
+mod relocation;
 pub mod replication_service;
 pub mod runtime;
 pub mod shard_service;

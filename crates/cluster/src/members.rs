@@ -1,5 +1,5 @@
 //! Keeps the member addresses of `peers` and `gossip` up to date. Addresses come from the cluster state, and from the
-//! configuration for nodes that the cluster does not know yet.
+//! configuration for nodes that the cluster does not know yet. Also passes the network delay to `gossip`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,11 +12,15 @@ use tokio::sync::watch;
 
 use crate::component::Component;
 use crate::peers::PeerAddress;
+use crate::relocation::Relocations;
 use crate::runtime::tasks::Shutdown;
+use crate::runtime::tick;
 use crate::{gossip, peers, raft};
 
 /// How long a removed member is still spoken to, so that it learns of it.
 const FAREWELL: Duration = Duration::from_secs(3);
+/// The interval at which relocations and the network delay are passed on.
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the members of the cluster.
 struct Task {
@@ -26,6 +30,7 @@ struct Task {
     state: watch::Receiver<Arc<ClusterState>>,
     peers: peers::Handle,
     gossip: gossip::Handle,
+    relocations: Arc<Relocations>,
 }
 
 /// Keeps `peers` and `gossip` told; `seeds` are the addresses of the configuration.
@@ -37,8 +42,12 @@ pub fn new(
     raft: &raft::Handle,
 ) -> Component<()> {
     let (peers, gossip) = (peers.clone(), gossip.clone());
-    let task = Task { me, seeds, state: raft.watch(), peers, gossip };
-    Component::new(()).with_task("members", |stop| task.run(stop))
+    let relocations = Relocations::serve(&peers);
+    let searching = relocations.clone().run(me, seeds.clone(), raft.watch());
+    let task = Task { me, seeds, state: raft.watch(), peers, gossip, relocations };
+    Component::new(())
+        .with_task("members", |stop| task.run(stop))
+        .with_loop("relocation", searching)
 }
 
 impl Task {
@@ -58,7 +67,8 @@ impl Task {
                 stop.cancelled().await;
                 return Ok(());
             }
-            let now = book(&self.seeds, &state);
+            let mut now = book(&self.seeds, &state);
+            self.relocations.apply(&mut now);
             let mut shown = now.clone();
             let leaving =
                 before.iter().filter(|(node, _)| removed(node) && !now.contains_key(node));
@@ -69,13 +79,14 @@ impl Task {
             self.peers.require(state.level);
             self.peers.set_members(&shown);
             self.gossip.set_members(&shown);
+            self.gossip.set_network_delay(self.peers.network_delay());
             before = now;
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 changed = self.state.changed() => changed.context(
                     "could not watch the cluster state: Raft has stopped"
                 )?,
-                () = tokio::time::sleep(FAREWELL), if farewell => {}
+                () = tick::rest(if farewell { FAREWELL } else { INTERVAL }) => {}
             }
         }
     }

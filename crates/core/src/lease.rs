@@ -11,10 +11,20 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{Epoch, NodeId};
-use crate::state::ClusterState;
+use crate::state::{ClusterState, Level};
 
 /// Clocks may differ in their rate by one part in so many.
 const DRIFT: u64 = 50;
+
+/// The most that a lease is extended. A restarted agent must assume that it has granted this much.
+pub const EXTENSION_MAX_MS: u64 = 1_200;
+
+/// How much longer the lease must be between distant nodes. A router learns of a grant with the next renewal, and needs
+/// it until the renewal after that arrives, which takes three round trips in all.
+pub fn extension_ms(state: &ClusterState, network_delay_ms: u64) -> u64 {
+    // After a restart, an older agent would not honor the extension.
+    if state.level < Level::CONTAINMENT { 0 } else { (3 * network_delay_ms).min(EXTENSION_MAX_MS) }
+}
 
 /// Whether writes stop when the lease ends. Of two nodes, neither can replace the other without it.
 pub fn needs_majority(state: &ClusterState, writes_without_majority: bool) -> bool {
@@ -72,7 +82,8 @@ pub struct Lease {
     primary: NodeId,
     voters: Vec<NodeId>,
     length_ms: u64,
-    grants: BTreeMap<NodeId, Grant>,
+    /// Each member's last grant, with its extension.
+    grants: BTreeMap<NodeId, (Grant, u64)>,
 }
 
 impl Lease {
@@ -83,13 +94,23 @@ impl Lease {
 
     /// Another member has granted it.
     pub fn granted(&mut self, by: NodeId, grant: Grant) {
-        self.grants.insert(by, grant);
+        self.granted_with_extension(by, grant, 0);
+    }
+
+    /// Another member has granted the lease for `extension_ms` longer than its configured duration.
+    pub fn granted_with_extension(&mut self, by: NodeId, grant: Grant, extension_ms: u64) {
+        self.grants.insert(by, (grant, extension_ms - extension_ms / DRIFT));
     }
 
     /// When it ends; 0 if no majority has ever granted it.
     pub fn until_ms(&self, now_ms: u64) -> u64 {
-        let asked = |node| {
-            if node == &self.primary { Some(now_ms) } else { Some(self.grants.get(node)?.asked_ms) }
+        let longest_ms =
+            self.grants.values().map(|(_, extension_ms)| *extension_ms).max().unwrap_or(0);
+        let asked = |node: &NodeId| {
+            if *node == self.primary {
+                return Some(now_ms + longest_ms);
+            }
+            self.grants.get(node).map(|(grant, extension_ms)| grant.asked_ms + extension_ms)
         };
         let mut asked: Vec<_> = self.voters.iter().filter_map(asked).collect();
         asked.sort_unstable_by(|one, other| other.cmp(one));
@@ -98,7 +119,7 @@ impl Lease {
 
     /// The same on a member's clock, rather too early. A duration would not do: the message may be read late.
     pub fn until_at_ms(&self, member: NodeId, now_ms: u64) -> u64 {
-        self.grants.get(&member).map_or(0, |grant| {
+        self.grants.get(&member).map_or(0, |(grant, _)| {
             let left_ms = self.until_ms(now_ms).saturating_sub(grant.answered_ms);
             grant.its_clock_ms + left_ms - left_ms / DRIFT
         })
@@ -178,6 +199,25 @@ mod tests {
         }
         let left = |ms: u64| ms.saturating_sub(now_ms);
         (left(passes.into_iter().max().unwrap()), closings.free_at_ms(&voters).map(left))
+    }
+
+    #[test]
+    fn an_extension_counts_only_for_the_members_that_granted_it() {
+        let nodes: Vec<_> = (1..=5).filter_map(NodeId::new).collect();
+        let grant = Grant { asked_ms: 0, its_clock_ms: 0, answered_ms: 300 };
+        let mut lease = Lease::new(nodes[0], nodes.clone(), 800);
+        lease.granted_with_extension(nodes[1], grant, 900);
+        lease.granted(nodes[2], grant);
+        assert_eq!(lease.until_ms(300), 784);
+        lease.granted_with_extension(nodes[2], grant, 900);
+        assert_eq!(lease.until_ms(300), 1_666);
+
+        let current = ClusterState { level: Level::CONTAINMENT, ..ClusterState::default() };
+        assert_eq!(
+            [0, 300, 900].map(|delay_ms| extension_ms(&current, delay_ms)),
+            [0, 900, EXTENSION_MAX_MS]
+        );
+        assert_eq!(extension_ms(&ClusterState::default(), 300), 0);
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`disk`], [`doctor`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
+//! | | | [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`], [`zone`] |
 //!
@@ -28,6 +28,7 @@ pub mod disk;
 pub mod doctor;
 pub mod drift;
 pub mod durability;
+pub mod election;
 pub mod failover;
 pub mod flow;
 pub mod gap;

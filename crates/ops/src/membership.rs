@@ -39,7 +39,12 @@ pub async fn join_cluster(
 
     // Gossip provides evidence; only Raft decides.
     let (me, all) = own();
-    let gossip = gossip::new(config.gossip.clone(), me, all, &tls)?;
+    let mut gossip_config = config.gossip.clone();
+    if peers.local_address().ip().is_unspecified() {
+        // A socket that is bound to the host's current address stops working when that address changes.
+        gossip_config.listen.get_or_insert_with(|| peers.local_address().to_string());
+    }
+    let gossip = gossip::new(gossip_config, me, all, &tls)?;
     let gossip = match participation {
         Participation::Full => agent.add(gossip),
         Participation::VoteOnly => gossip.handle,

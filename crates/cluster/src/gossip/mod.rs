@@ -45,7 +45,8 @@ pub use task::Task;
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where datagrams are received (`host:port`); by default this node's address in the list of members.
+    /// Where datagrams are received (`host:port`); by default `peers.listen` if that is a wildcard address, and
+    /// otherwise this node's address in the list of members.
     pub listen: Option<String>,
     /// Time between two heartbeats to every peer.
     pub heartbeat_ms: u64,
@@ -247,6 +248,7 @@ struct Shared {
     /// A fact has changed that others should know at once.
     news: Notify,
     addresses: watch::Sender<BTreeMap<NodeId, String>>,
+    network_delay: Mutex<Duration>,
     me: NodeId,
 }
 
@@ -314,6 +316,7 @@ fn prepare(
         views: watch::Sender::new(first),
         news: Notify::new(),
         addresses: watch::Sender::new(addresses),
+        network_delay: Mutex::default(),
         me,
     });
     let (cipher, mut metrics) = (tls.gossip_cipher(), Registry::default());
@@ -359,6 +362,11 @@ impl Handle {
         if self.shared.with_roster(|roster| roster.report_disk(times, has_failed)) {
             self.shared.news.notify_one();
         }
+    }
+
+    /// Extends the timeouts of probes; see [`crate::peers::Handle::network_delay`].
+    pub(crate) fn set_network_delay(&self, delay: Duration) {
+        *self.shared.network_delay.lock() = delay;
     }
 
     /// The members are these from now on.

@@ -25,6 +25,8 @@ pub(super) struct Swim {
     timers: BinaryHeap<Reverse<(Instant, Timer<AgentInstance>)>>,
     /// Whether timers share the agent's wake-ups. Indirect probes must still have time after the rounding.
     coalesces: bool,
+    /// Extends the time for responses. foca cannot change its probe timing while it runs.
+    pub(super) network_delay: Duration,
 }
 
 impl Swim {
@@ -34,6 +36,7 @@ impl Swim {
             foca: Foca::new(instance, foca_config(config), rng, PostcardCodec),
             runtime: AccumulatingRuntime::new(),
             timers: BinaryHeap::new(),
+            network_delay: Duration::ZERO,
             coalesces: config.probe_period_ms >= config.probe_rtt_ms + COALESCING_MARGIN_MS,
         }
     }
@@ -130,6 +133,12 @@ impl Swim {
             tracing::debug!("gossip: could not handle {what}: {error}");
         }
         while let Some((delay, timer)) = self.runtime.to_schedule() {
+            let delay = match timer {
+                // An indirect probe takes two round trips.
+                Timer::ProbeRandomMember(_) => delay + 2 * self.network_delay,
+                Timer::ChangeSuspectToDown { .. } => delay + self.network_delay,
+                _ => delay,
+            };
             let due = if self.coalesces { tick::after(now, delay) } else { now + delay };
             self.timers.push(Reverse((due, timer)));
         }

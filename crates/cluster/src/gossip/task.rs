@@ -31,6 +31,9 @@ const GOODBYES: u32 = 3;
 /// The pause between two goodbyes.
 const GOODBYE_PAUSE: Duration = Duration::from_millis(20);
 
+/// The interval between lookups of the host name of a member that does not respond.
+const RESOLVE_SILENT: Duration = Duration::from_secs(1);
+
 type Addresses = Arc<Mutex<BTreeMap<NodeId, SocketAddr>>>;
 
 /// Sends and receives this node's datagrams.
@@ -109,7 +112,8 @@ impl Task {
         let looking_up = tokio::spawn(look_up(
             self.shared.clone(),
             self.addresses.clone(),
-            self.config.resolve_ms,
+            Duration::from_millis(self.config.resolve_ms),
+            socket.local_addr()?.is_ipv4(),
         ));
         let _looking_up = AbortOnDrop(looking_up);
         let heartbeat = Duration::from_millis(self.config.heartbeat_ms);
@@ -132,6 +136,7 @@ impl Task {
             self.run_timers(now);
             let beat = now >= next_heartbeat;
             if beat {
+                self.swim.network_delay = *self.shared.network_delay.lock();
                 self.send_heartbeats(&socket, now);
                 next_heartbeat = tick::after(now, heartbeat);
             }
@@ -284,25 +289,70 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Keeps the addresses of the peers current: host names may come to mean something else.
-async fn look_up(shared: Arc<Shared>, addresses: Addresses, every_ms: u64) {
+/// Keeps the peers' IP addresses current. A slow lookup of one name does not delay the others.
+async fn look_up(shared: Arc<Shared>, addresses: Addresses, interval: Duration, is_ipv4: bool) {
     let mut members = shared.addresses.subscribe();
     loop {
         let known = members.borrow_and_update().clone();
-        for (&node, address) in &known {
-            match tokio::net::lookup_host(address).await.map(|mut found| found.next()) {
-                Ok(Some(found)) => {
-                    addresses.lock().insert(node, found);
-                }
-                Ok(None) => tracing::warn!(%node, "host name {address} resolves to no address"),
-                Err(error) => tracing::warn!(%node, "could not resolve {address}: {error}"),
-            }
+        let mut lookups = tokio::task::JoinSet::new();
+        for (node, name) in known {
+            lookups.spawn(follow_name(
+                shared.clone(),
+                addresses.clone(),
+                node,
+                name,
+                interval,
+                is_ipv4,
+            ));
         }
-        tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(every_ms)) => {}
-            Ok(()) = members.changed() => {}
+        if members.changed().await.is_err() {
+            return;
         }
     }
+}
+
+async fn follow_name(
+    shared: Arc<Shared>,
+    addresses: Addresses,
+    node: NodeId,
+    name: String,
+    interval: Duration,
+    is_ipv4: bool,
+) {
+    let mut has_failed = false;
+    loop {
+        // The socket can only send to addresses of its own family.
+        let found = tokio::net::lookup_host(name.as_str()).await.and_then(|found| {
+            let found = found.min_by_key(|address| address.is_ipv4() != is_ipv4);
+            found.ok_or_else(|| std::io::Error::other("the name has no address"))
+        });
+        match &found {
+            Ok(found) => {
+                let before = addresses.lock().insert(node, *found);
+                if before.is_some_and(|before| before != *found) {
+                    tracing::info!(%node, "{name} now resolves to {found}");
+                }
+            }
+            Err(_) if has_failed => {}
+            Err(error) => tracing::warn!(%node, "could not resolve {name}: {error}"),
+        }
+        has_failed = found.is_err();
+        let due = Instant::now() + interval;
+        loop {
+            tick::rest(RESOLVE_SILENT.min(interval)).await;
+            if Instant::now() >= due || !receives_heartbeats(&shared, node) {
+                break;
+            }
+        }
+    }
+}
+
+/// Whether `node` reports this node's heartbeats. After it has moved, its own heartbeats still arrive here.
+fn receives_heartbeats(shared: &Shared, node: NodeId) -> bool {
+    let view = shared.views.borrow();
+    let age_ms = view.members.get(&node).and_then(|member| member.hears.get(&shared.me));
+    node == shared.me
+        || age_ms.is_some_and(|age_ms| Duration::from_millis(*age_ms) < RESOLVE_SILENT)
 }
 
 /// The wall clock, in microseconds since 1970.

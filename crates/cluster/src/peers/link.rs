@@ -17,7 +17,9 @@ use tokio_rustls::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 use super::frame::Frame;
+use super::round_trip::{self, RoundTrip};
 use super::{CallError, Shared, dial, hello};
+use crate::runtime::tick;
 
 /// How many frames are written in one go.
 const WRITE_BATCH: usize = 64;
@@ -29,6 +31,7 @@ pub(super) struct Link {
     node: NodeId,
     address: String,
     state: watch::Sender<State>,
+    pub(super) round_trip: RoundTrip,
 }
 
 #[derive(Clone)]
@@ -45,7 +48,12 @@ enum State {
 
 impl Link {
     pub(super) fn new(node: NodeId, address: String) -> Self {
-        Self { node, address, state: watch::Sender::new(State::Idle) }
+        Self {
+            node,
+            address,
+            state: watch::Sender::new(State::Idle),
+            round_trip: RoundTrip::default(),
+        }
     }
 
     pub(super) fn address(&self) -> &str {
@@ -90,7 +98,9 @@ impl Link {
             }
             connection.call(self.node, service, name.into(), body).await
         };
-        match tokio::time::timeout(timeout, attempt).await {
+        // One round trip for the call, and one for a call that its handler makes.
+        let limit = timeout.saturating_add(2 * self.round_trip.delay());
+        match tokio::time::timeout(limit, attempt).await {
             Ok(answer) => answer,
             Err(_) => {
                 self.give_up_if_silent(Duration::from_millis(shared.config.silence_max_ms));
@@ -175,13 +185,32 @@ impl Link {
                 }
                 () = shared.closed.cancelled() => Err("the agent is stopping".to_owned()),
             };
-            link.state.send_modify(|state| {
-                *state = match dialled {
-                    Ok(stream) => State::Open(Connection::start(&shared, stream.io, None)),
-                    Err(reason) => failed(state, &shared, reason),
-                };
-            });
+            match dialled {
+                Ok(stream) => {
+                    let connection = Connection::start(&shared, stream.io, None);
+                    link.state.send_replace(State::Open(connection.clone()));
+                    connection.closed.run_until_cancelled(link.measure(&shared, &connection)).await;
+                }
+                Err(reason) => {
+                    link.state.send_modify(|state| *state = failed(state, &shared, reason))
+                }
+            }
         });
+    }
+
+    /// Measures the round trip until the connection fails.
+    async fn measure(&self, shared: &Shared, connection: &Arc<Connection>) {
+        loop {
+            let (sent, name) = (Instant::now(), Bytes::from_static(round_trip::SERVICE.as_bytes()));
+            let response =
+                connection.call(self.node, round_trip::SERVICE, name, Bytes::new()).await;
+            if !matches!(response, Ok(_) | Err(CallError::Remote { .. })) {
+                return;
+            }
+            let pause = self.round_trip.record(sent.elapsed());
+            shared.metrics.measured(self.node, self.round_trip.estimate());
+            tick::rest(pause).await;
+        }
     }
 
     /// Whether a connection is open on which nothing has arrived since then.

@@ -1,5 +1,6 @@
 //! Metrics of the connections between agents.
 
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -7,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use synapsedb_core::ids::NodeId;
 
 use super::CallError;
 use crate::tls::Refusal;
@@ -19,6 +21,7 @@ pub(super) struct Metrics {
     refused: Family<[(&'static str, &'static str); 1], Counter>,
     calls: Family<[(&'static str, &'static str); 2], Counter>,
     accepted: Gauge,
+    round_trip: Family<[(&'static str, String); 1], Gauge<f64, AtomicU64>>,
     logged: Mutex<Option<Instant>>,
 }
 
@@ -40,7 +43,16 @@ impl Metrics {
             "Connections of other agents that are open now",
             metrics.accepted.clone(),
         );
+        registry.register(
+            "synapsedb_peers_round_trip_seconds",
+            "Last estimate of the round-trip time to another agent",
+            metrics.round_trip.clone(),
+        );
         metrics
+    }
+
+    pub(super) fn measured(&self, peer: NodeId, round_trip: Duration) {
+        self.round_trip.get_or_create(&[("peer", peer.to_string())]).set(round_trip.as_secs_f64());
     }
 
     /// Counts a refusal, and logs it unless another was logged a moment ago.

@@ -36,6 +36,7 @@ mod hello;
 mod link;
 pub mod messages;
 mod metrics;
+mod round_trip;
 mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -429,7 +430,7 @@ impl Handle {
         self.call_within(node, service, body, timeout).await
     }
 
-    /// [`Handle::call`] with another limit of time.
+    /// [`Handle::call`] with another timeout. Every timeout is extended by twice the network delay to the peer.
     ///
     /// # Errors
     /// As [`Handle::call`].
@@ -477,6 +478,30 @@ impl Handle {
         {
             links.entry(node).or_insert_with(|| Arc::new(link::Link::new(node, address.clone())));
         }
+    }
+
+    /// The part of the longest round trip to a member that the configured timeouts do not allow for. It is zero within
+    /// a data center.
+    pub fn network_delay(&self) -> Duration {
+        self.shared
+            .links
+            .read()
+            .values()
+            .map(|link| link.round_trip.delay())
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Whether `node` responds at its current address.
+    pub(crate) async fn responds(&self, node: NodeId) -> bool {
+        let timeout = self.shared.config.connect_timeout();
+        let response = self.call_within(node, round_trip::SERVICE, Bytes::new(), timeout).await;
+        matches!(response, Ok(_) | Err(CallError::Remote { .. }))
+    }
+
+    /// Whether an agent at `address` proves to be `node`.
+    pub(crate) async fn responds_at(&self, node: NodeId, address: &str) -> bool {
+        dial::dial(&self.shared, node, address, &self.shared.hello(hello::CALLS)).await.is_ok()
     }
 
     /// The other members, in order.

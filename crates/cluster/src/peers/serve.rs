@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::frame::Frame;
 use super::hello::{self, Hello, HelloResponse};
 use super::link::write_frames;
-use super::{BoxFuture, PeerStream, Shared, StreamHandler, dial};
+use super::{BoxFuture, PeerStream, Shared, StreamHandler, dial, round_trip};
 use crate::runtime::tasks::Shutdown;
 use crate::tls::Refusal;
 
@@ -287,6 +287,9 @@ async fn work(
     body: Bytes,
 ) -> Result<Bytes, String> {
     let service = String::from_utf8_lossy(service);
+    if service == round_trip::SERVICE {
+        return Ok(Bytes::new());
+    }
     let Some((handler, runtime)) = shared.call_handler(&service) else {
         return Err(format!(
             "node {} does not provide service \"{service}\"",

@@ -74,7 +74,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let age_max = Duration::from_millis(shared.config.propose_timeout_ms);
     let mut submitted: VecDeque<(Instant, Vec<Pending>)> = VecDeque::new();
     loop {
-        while submitted.front().is_some_and(|(at, _)| at.elapsed() >= REPEAT_AFTER) {
+        let repeat_after = REPEAT_AFTER + 2 * shared.peers.network_delay();
+        while submitted.front().is_some_and(|(at, _)| at.elapsed() >= repeat_after) {
             let mut batch = submitted.pop_front().map(|(_, batch)| batch).unwrap_or_default();
             let log = shared.decisions.borrow();
             batch.retain(|pending| log.status(pending.proposal.command.gid()) == Status::Undecided);

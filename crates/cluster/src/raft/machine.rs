@@ -32,6 +32,7 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = u64,
         Node = EmptyNode,
+        AsyncRuntime = super::async_runtime::Runtime,
 );
 
 /// An entry of the log.

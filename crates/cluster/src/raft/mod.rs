@@ -7,7 +7,7 @@
 //! over `peers`). In addition, [`task`] suspends the heartbeats of a leader that has no majority or a stalled disk, so
 //! that the other nodes can elect a new one. Proposals are forwarded to the leader and take effect once, even if
 //! retried. The decisions on global transactions take a path of their own: [`decision_queue`], [`journal`] and
-//! [`decision_store`].
+//! [`decision_store`]. [`election`] adds a pre-vote, with timeouts that follow the network and the disk.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::database::{self, DatabaseId};
+use synapsedb_core::election::Timing;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::job::JobTable;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
@@ -34,8 +35,10 @@ use crate::os::files;
 use crate::peers::{self, PeerAddress};
 
 pub mod api;
+mod async_runtime;
 mod decision_queue;
 mod decision_store;
+mod election;
 mod journal;
 mod log;
 mod machine;
@@ -95,57 +98,28 @@ impl Default for Config {
     }
 }
 
-/// The time of an election by that of a write: candidate and voters write the vote, then the leader and a majority
-/// its first entry, and nobody shall stand again meanwhile.
-const ELECTION_IN_WRITES: u64 = 6;
-
-/// The limit of a replication call by the time of a write, which the follower does before it answers.
-const CALL_IN_WRITES: u64 = 2;
+/// The duration of a durable write that the configured timeouts allow for.
+const FAST_WRITE: Duration = Duration::from_millis(50);
+/// Timeouts do not grow beyond this write delay.
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
+/// How long a slow write extends the timeouts.
+const WRITE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// How long a node stays ready after it last knew a leader.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 impl Config {
-    /// The pace for a disk on which a write takes so long. A disk that is fast enough for the settings changes nothing;
-    /// on a slower one no vote would be in before the next election, so that nobody is ever elected.
-    fn paced(self, write: Duration) -> Self {
-        let write_ms = u64::try_from(write.as_millis()).unwrap_or(u64::MAX);
-        let election_ms = write_ms.saturating_mul(ELECTION_IN_WRITES);
-        if election_ms <= self.election_min_ms {
-            return self;
-        }
-        let election_max_ms = self.election_max_ms.max(election_ms.saturating_mul(2));
-        tracing::warn!(
-            "a durable write of the Raft log takes {write_ms} ms, so this node uses an election timeout of \
-             {election_ms} to {election_max_ms} ms instead of {} to {} ms. If other nodes have faster disks, set \
-             raft.election_min_ms and raft.election_max_ms to these values there too, or they will not wait for this \
-             node's vote; with a faster disk for {}, failover is as fast as configured in section [raft]",
-            self.election_min_ms,
-            self.election_max_ms,
-            self.dir.display()
-        );
-        Self {
-            heartbeat_ms: self.heartbeat_ms.max(write_ms.saturating_mul(CALL_IN_WRITES)),
-            election_min_ms: election_ms,
-            election_max_ms,
-            disk_stall_ms: self.disk_stall_ms.max(election_ms),
-            ..self
-        }
-    }
-
-    /// How long a follower may take to answer. Where the servers take all the processor's time, answers are later than
-    /// the next heartbeat, and a leader that does not wait for them loses its majority again and again. What remains of
-    /// the shortest election is for the next heartbeat to arrive, should this one be lost.
-    fn call_ms(&self) -> u64 {
-        self.election_min_ms.saturating_sub(self.heartbeat_ms).max(self.heartbeat_ms)
-    }
-
     fn openraft(&self, cluster_id: Uuid) -> Result<openraft::Config> {
         ensure!(self.heartbeat_ms > 0, "raft.heartbeat_ms must be at least 1");
         let config = openraft::Config {
             cluster_name: cluster_id.to_string(),
-            // It limits the calls too. The heartbeats between are those of `Task::be_heard`.
-            heartbeat_interval: self.call_ms(),
+            // Only a fallback: `Task::be_heard` sends the heartbeats, on a more precise timer.
+            heartbeat_interval: self
+                .election_min_ms
+                .saturating_sub(self.heartbeat_ms)
+                .max(self.heartbeat_ms),
+            // See `election`.
+            enable_elect: false,
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
             install_snapshot_timeout: self.snapshot_timeout_ms,
@@ -222,8 +196,9 @@ struct Shared {
     initial_index: Option<u64>,
     /// This node leads without a majority, or with a stalled disk: it neither counts as leader nor renews its lease.
     silenced: AtomicBool,
-    /// When a leader was heard last.
-    led_at: watch::Sender<Instant>,
+    election: election::Timer,
+    /// How long a durable write took when the agent started.
+    initial_write: Duration,
     /// The highest commit index that a leader has reported since the agent started; 0 if none has.
     leader_commit: AtomicU64,
     /// When this node last knew a leader, which may be itself.
@@ -249,7 +224,7 @@ pub async fn new(
     peers: peers::Handle,
 ) -> Result<Component<Handle>> {
     let mut metrics = Registry::default();
-    config.openraft(identity.cluster_id)?;
+    let openraft_config = Arc::new(config.openraft(identity.cluster_id)?);
     let members: BTreeSet<u64> =
         addresses.iter().map(|member| u64::from(member.node.get())).collect();
     let me = u64::from(identity.node.get());
@@ -266,9 +241,6 @@ pub async fn new(
         Err(panic) => bail!(store::damaged(&file, &format!("could not read it ({panic})"))),
     };
     let pristine = loaded.pristine;
-    let told_ms = config.heartbeat_ms;
-    let config = config.paced(loaded.write);
-    let openraft_config = Arc::new(config.openraft(identity.cluster_id)?);
     rollback_check::check(&peers, identity.uuid, loaded.last_index).await?;
     store.register(&mut metrics);
     let (decided, decisions) = watch::channel(loaded.decisions);
@@ -291,7 +263,8 @@ pub async fn new(
         jobs,
         initial_index: loaded.last_index,
         silenced: AtomicBool::new(false),
-        led_at: watch::Sender::new(Instant::now()),
+        election: election::Timer::new(),
+        initial_write: loaded.write,
         leader_commit: AtomicU64::new(0),
         leader_seen: Mutex::new(None),
     });
@@ -304,7 +277,7 @@ pub async fn new(
         tracing::info!(?members, "bootstrapping the cluster");
         shared.raft.initialize(members).await.context("could not bootstrap the cluster")?;
     }
-    let task = Task::new(shared.clone(), Duration::from_millis(told_ms), &mut metrics);
+    let task = Task::new(shared.clone(), &mut metrics);
     Ok(component(Handle { shared, projection: None }, task, metrics))
 }
 
@@ -414,6 +387,9 @@ impl Handle {
     /// Whether [`Handle::state`] includes everything that was committed before the agent started. Until then it is the
     /// state that was stored on disk, and [`Handle::leader`] is the leader of that time.
     pub fn has_current_state(&self) -> bool {
+        if self.shared.has_lost_leader() {
+            return false;
+        }
         let Shared { raft, leader_commit, initial_index, .. } = &*self.shared;
         let (leads, committed) = (self.is_leader(), leader_commit.load(Ordering::Acquire));
         let metrics = raft.metrics();
@@ -430,16 +406,21 @@ impl Handle {
     /// Stands for election as soon as the others may vote, for one who knows that the leader is gone. By itself Raft
     /// waits up to twice as long, so that not all stand at once.
     pub fn stand_for_election(&self) {
-        let Shared { config, raft, led_at, .. } = &*self.shared;
-        let lease = Duration::from_millis(config.election_max_ms + config.heartbeat_ms / 4);
-        if led_at.borrow().elapsed() > lease
-            && raft.metrics().borrow().state == ServerState::Follower
+        let Shared { config, election, .. } = &*self.shared;
+        if election.silence_ms() > self.shared.timing().leader_lease_ms() + config.heartbeat_ms / 4
         {
-            led_at.send_replace(Instant::now());
-            let raft = raft.clone();
-            // An error says that Raft has stopped, which its task finds.
-            tokio::spawn(async move { raft.trigger().elect().await });
+            election.expedite.notify_one();
         }
+    }
+
+    /// While `declines` is set, this node gives up its leadership, and lets the other members run for election first.
+    pub fn decline_leadership(&self, declines: bool) {
+        self.shared.election.declines.store(declines, Ordering::Relaxed);
+    }
+
+    /// How much longer a proposal can take because of distant members and a slow disk.
+    pub fn commit_delay(&self) -> Duration {
+        Duration::from_millis(self.shared.timing().commit_delay_ms())
     }
 
     /// What `GET /raft/status` says.
@@ -450,10 +431,10 @@ impl Handle {
 
 impl Shared {
     fn leads(&self) -> bool {
+        let confirmation_ms = self.timing().confirmation_ms();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let confirmed =
-            metrics.millis_since_quorum_ack.is_some_and(|age| age <= self.config.election_max_ms);
+        let confirmed = metrics.millis_since_quorum_ack.is_some_and(|age| age <= confirmation_ms);
         metrics.state == ServerState::Leader
             && metrics.running_state.is_ok()
             && (confirmed || metrics.membership_config.voter_ids().count() == 1)
@@ -462,7 +443,16 @@ impl Shared {
 
     fn leader(&self) -> Option<NodeId> {
         let leader = self.raft.metrics().borrow().current_leader.and_then(node_id)?;
-        (leader != self.identity.node || self.leads()).then_some(leader)
+        let is_current =
+            if leader == self.identity.node { self.leads() } else { !self.has_lost_leader() };
+        is_current.then_some(leader)
+    }
+
+    /// Whether this follower's election timeout has passed. openraft reports the last leader until the term changes.
+    fn has_lost_leader(&self) -> bool {
+        let timeout_ms = self.timing().election_timeout_ms(true, self.config.election_max_ms);
+        self.election.silence_ms() > timeout_ms
+            && self.raft.metrics().borrow().state == ServerState::Follower
     }
 
     /// Records whether a leader is known now, and returns when one last was.
@@ -473,8 +463,15 @@ impl Shared {
         *seen
     }
 
-    fn attempt_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.election_max_ms.saturating_mul(2))
+    fn timing(&self) -> Timing {
+        let write = self.initial_write.max(self.store.recent_write(WRITE_AGE_MAX));
+        Timing {
+            election_min_ms: self.config.election_min_ms,
+            election_max_ms: self.config.election_max_ms,
+            network_delay_ms: self.peers.network_delay().as_millis() as u64,
+            write_delay_ms: write.saturating_sub(FAST_WRITE).min(WRITE_DELAY_MAX).as_millis()
+                as u64,
+        }
     }
 }
 

@@ -14,25 +14,32 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{AnyError, EmptyNode, RPCTypes, RaftNetwork, RaftNetworkFactory};
+use openraft::{AnyError, EmptyNode, LogId, RPCTypes, RaftNetwork, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::ClusterState;
+use synapsedb_core::state::{ClusterState, Level};
 use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::machine::TypeConfig;
-use super::{Shared, node_id};
+use super::{Shared, election, node_id};
 use crate::identity::Identity;
 use crate::peers::{self, CallError};
 
 const APPEND: &str = "raft.append";
 const VOTE: &str = "raft.vote";
+const PRE_VOTE: &str = "raft.pre_vote";
 const SNAPSHOT: &str = "raft.snapshot";
 const UUID_BYTES: usize = 16;
 /// How long an unreachable follower is left alone before the next attempt.
 const RETRY_UNREACHABLE: Duration = Duration::from_millis(100);
+
+/// The timeout of a replication call, which also detects a dead connection. A follower that needs longer to write
+/// responds to the repeated call.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of a vote request, which is not repeated.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes a client per follower.
 #[derive(Clone)]
@@ -93,7 +100,7 @@ impl Client {
         service: &'static str,
         action: RPCTypes,
         request: Q,
-        option: RPCOption,
+        timeout: Duration,
     ) -> Result<A, Failure<E>> {
         let unreachable =
             |text: String| Failure::Unreachable(Unreachable::from(AnyError::error(text)));
@@ -106,8 +113,6 @@ impl Client {
         self.called = Some(Instant::now());
         let body =
             seal(self.network.uuid, &request).map_err(|error| unreachable(error.to_string()))?;
-        // A little less than openraft's own limit: then `peers` sees the time-out and gives a dead connection up.
-        let timeout = option.hard_ttl().mul_f32(0.95);
         let answer = self.network.peers.call_within(node, service, body, timeout).await;
         let answer = answer.map_err(|error| match error {
             CallError::Timeout { .. } => Failure::Timeout(Timeout {
@@ -131,7 +136,8 @@ impl RaftNetwork<TypeConfig> for Client {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        self.call(APPEND, RPCTypes::AppendEntries, request, option).await
+        self.call(APPEND, RPCTypes::AppendEntries, request, option.hard_ttl().max(APPEND_TIMEOUT))
+            .await
     }
 
     async fn install_snapshot(
@@ -142,7 +148,7 @@ impl RaftNetwork<TypeConfig> for Client {
         InstallSnapshotResponse<u64>,
         RPCError<u64, EmptyNode, RaftError<u64, InstallSnapshotError>>,
     > {
-        self.call(SNAPSHOT, RPCTypes::InstallSnapshot, request, option).await
+        self.call(SNAPSHOT, RPCTypes::InstallSnapshot, request, option.hard_ttl()).await
     }
 
     async fn vote(
@@ -150,7 +156,7 @@ impl RaftNetwork<TypeConfig> for Client {
         request: VoteRequest<u64>,
         option: RPCOption,
     ) -> Result<VoteResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        self.call(VOTE, RPCTypes::Vote, request, option).await
+        self.call(VOTE, RPCTypes::Vote, request, option.hard_ttl().max(VOTE_TIMEOUT)).await
     }
 
     fn backoff(&self) -> Backoff {
@@ -158,17 +164,55 @@ impl RaftNetwork<TypeConfig> for Client {
     }
 }
 
+/// Whether a voter consents to an election; `None` without a valid response. An older agent always consents.
+pub(super) async fn pre_vote(
+    shared: &Shared,
+    voter: u64,
+    last_log: Option<LogId<u64>>,
+) -> Option<bool> {
+    let (node, body) = (node_id(voter)?, seal(shared.identity.uuid, &last_log).ok()?);
+    let timeout = Duration::from_millis(shared.config.election_max_ms);
+    match shared.peers.call_within(node, PRE_VOTE, body, timeout).await {
+        Ok(response) => {
+            let response: Result<bool, RaftError<u64>> =
+                open(&shared.state.borrow(), node, &response).ok()?;
+            response.ok()
+        }
+        Err(CallError::Remote { .. }) => {
+            (shared.peers.level_of(node)? < Level::CONTAINMENT).then_some(true)
+        }
+        Err(_) => None,
+    }
+}
+
 /// Answers the messages of the other members.
 pub(super) fn serve(shared: &Arc<Shared>) {
     register(shared, APPEND, |shared, request: AppendEntriesRequest<TypeConfig>| async move {
-        shared.led_at.send_replace(Instant::now());
+        let _suspension = shared.election.suspend();
         let committed = request.leader_commit.map_or(0, |entry| entry.index);
         shared.leader_commit.fetch_max(committed, Ordering::AcqRel);
-        shared.raft.append_entries(request).await
+        let response = shared.raft.append_entries(request).await;
+        if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
+            shared.election.reset();
+        }
+        response
     });
-    register(shared, VOTE, |shared, request| async move { shared.raft.vote(request).await });
-    register(shared, SNAPSHOT, |shared, request| async move {
-        shared.raft.install_snapshot(request).await
+    register(shared, PRE_VOTE, |shared, last_log: Option<LogId<u64>>| async move {
+        Ok::<_, RaftError<u64>>(election::consents(&shared, last_log).await)
+    });
+    register(shared, VOTE, |shared, request: VoteRequest<u64>| async move {
+        let _suspension = shared.election.suspend();
+        let response = shared.raft.vote(request).await;
+        if matches!(response, Ok(VoteResponse { vote_granted: true, .. })) {
+            shared.election.reset();
+        }
+        response
+    });
+    register(shared, SNAPSHOT, |shared, request: InstallSnapshotRequest<TypeConfig>| async move {
+        let _suspension = shared.election.suspend();
+        let response = shared.raft.install_snapshot(request).await;
+        shared.election.reset();
+        response
     });
 }
 

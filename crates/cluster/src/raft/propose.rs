@@ -101,11 +101,14 @@ async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, Propo
         let leader = hint.take().or_else(|| shared.leader());
         let attempt = match leader {
             None => Attempt::NotLeader { leader: None },
-            Some(leader) => {
-                timeout_at(deadline, attempt(shared, leader, &request)).await.unwrap_or_else(|_| {
+            Some(leader) => tokio::select! {
+                biased;
+                attempt = attempt(shared, leader, &request) => attempt,
+                () = await_other_leader(shared) => Attempt::NotLeader { leader: None },
+                () = tokio::time::sleep_until(deadline) => {
                     Attempt::Failed { reason: format!("node {leader} did not respond in time") }
-                })
-            }
+                }
+            },
         };
         match attempt {
             Attempt::Done { outcome, index } => {
@@ -134,6 +137,23 @@ async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, Propo
     Err(ProposeError::Timeout { timeout_ms, reason })
 }
 
+/// Returns when this node's leader has changed or is lost.
+async fn await_other_leader(shared: &Shared) {
+    let current = || {
+        let leader = shared.raft.metrics().borrow().current_leader;
+        leader.filter(|_| !shared.has_lost_leader())
+    };
+    let before = current();
+    while current() == before {
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// How long the leader waits for a commit. A shorter limit would only add copies of the entry to a slow log.
+fn attempt_timeout(shared: &Shared) -> Duration {
+    Duration::from_millis(shared.config.propose_timeout_ms / 2 + shared.timing().commit_delay_ms())
+}
+
 async fn attempt(shared: &Arc<Shared>, leader: NodeId, request: &Request) -> Attempt {
     if leader == shared.identity.node {
         return write(shared, request.clone()).await;
@@ -141,7 +161,7 @@ async fn attempt(shared: &Arc<Shared>, leader: NodeId, request: &Request) -> Att
     let answer = async {
         let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         // The leader answers within its own limit for an attempt; a little is added for the way.
-        let limit = shared.attempt_timeout() * 2;
+        let limit = attempt_timeout(shared) + Duration::from_millis(shared.config.election_max_ms);
         let call = shared.peers.call_within(leader, PROPOSE, Bytes::from(body), limit);
         let answer = call.await.map_err(|error| error.to_string())?;
         serde_json::from_slice(&answer).map_err(|error| error.to_string())
@@ -155,7 +175,7 @@ async fn write(shared: &Arc<Shared>, request: Request) -> Attempt {
         let leader = shared.leader().map(|leader| u64::from(leader.get()));
         return Attempt::NotLeader { leader };
     }
-    match timeout(shared.attempt_timeout(), shared.raft.client_write(request)).await {
+    match timeout(attempt_timeout(shared), shared.raft.client_write(request)).await {
         Ok(Ok(written)) => Attempt::Done { outcome: written.data, index: written.log_id.index },
         Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
             Attempt::NotLeader { leader: forward.leader_id }
@@ -171,7 +191,9 @@ async fn write(shared: &Arc<Shared>, request: Request) -> Attempt {
 /// The proposer's own state shall include what it was just told.
 async fn await_applied(shared: &Shared, index: u64, deadline: Instant) {
     let mut applied = shared.applied.clone();
-    let until = deadline.min(Instant::now() + LOCAL_WAIT);
+    let until = deadline.min(
+        Instant::now() + LOCAL_WAIT + Duration::from_millis(shared.timing().commit_delay_ms()),
+    );
     let reached = applied.wait_for(|applied| *applied >= Some(index));
     // This node may be behind or stopping: the outcome is known all the same.
     let _ = timeout_at(until, reached).await;

@@ -81,6 +81,8 @@ struct Inner {
     owner: Owner,
     syncs: Counter,
     writing_since: Mutex<Option<Instant>>,
+    /// When the last write ended, and how long it took.
+    last_write: Mutex<Option<(Instant, Duration)>>,
     write_seconds: Histogram,
     /// See [`Store::defer`].
     deferred: Mutex<Vec<DeferredWork>>,
@@ -220,6 +222,7 @@ impl Store {
             database: open_database(&file)?,
             file: file.clone(),
             writing_since: Mutex::default(),
+            last_write: Mutex::default(),
             write_seconds: Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
             deferred: Mutex::default(),
             owner: owner.clone(),
@@ -336,6 +339,12 @@ impl Store {
         );
     }
 
+    /// How long the last write took, or zero if it ended more than `age_max` ago.
+    pub(super) fn recent_write(&self, age_max: Duration) -> Duration {
+        let last = *self.inner.last_write.lock();
+        last.filter(|(ended, _)| ended.elapsed() < age_max).map_or(Duration::ZERO, |(_, took)| took)
+    }
+
     /// How long the write that is under way has been so.
     pub(super) fn writing_for(&self) -> Option<Duration> {
         let since = self.inner.writing_since.lock();
@@ -438,6 +447,7 @@ impl Store {
         let begin = Instant::now();
         let _writing = WriteGuard::begin(&self.inner.writing_since, begin);
         write(&mut self.inner.writer.lock())?;
+        *self.inner.last_write.lock() = Some((Instant::now(), begin.elapsed()));
         self.inner.write_seconds.observe(begin.elapsed().as_secs_f64());
         Ok(())
     }

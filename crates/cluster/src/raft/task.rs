@@ -23,7 +23,7 @@ use crate::runtime::tick;
 /// Watches over this node's part in Raft.
 pub struct Task {
     shared: Arc<Shared>,
-    /// How often a leader is to be heard of, which does not change with the time of a write.
+    /// The interval between a leader's heartbeats.
     heartbeat: Duration,
     term: Gauge<u64, AtomicU64>,
     leads: Gauge<u64, AtomicU64>,
@@ -34,8 +34,9 @@ pub struct Task {
 }
 
 impl Task {
-    pub(super) fn new(shared: Arc<Shared>, heartbeat: Duration, registry: &mut Registry) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, registry: &mut Registry) -> Self {
         let stop = StopOnDrop(Some(shared.raft.clone()));
+        let heartbeat = Duration::from_millis(shared.config.heartbeat_ms);
         let task = Self {
             shared,
             heartbeat,
@@ -74,6 +75,8 @@ impl Task {
         let _until = until.clone().drop_guard();
         let decisions = super::decision_queue::run(self.shared.clone());
         tokio::spawn(until.clone().run_until_cancelled_owned(decisions));
+        let elections = super::election::run(self.shared.clone());
+        tokio::spawn(until.clone().run_until_cancelled_owned(elections));
         tokio::spawn(super::voters::follow(self.shared.clone(), until));
         loop {
             tokio::select! {
@@ -110,15 +113,18 @@ impl Task {
             return false;
         }
         let since = leading_since.get_or_insert_with(Instant::now);
-        let config = &self.shared.config;
-        let patience = Duration::from_millis(config.election_max_ms.saturating_mul(2));
+        let timing = self.shared.timing();
+        let patience = Duration::from_millis(2 * timing.confirmation_ms());
+        let stall_ms = self.shared.config.disk_stall_ms.max(6 * timing.write_delay_ms);
         // Before the first acknowledgement of a term there is no age: count from its beginning.
         let unconfirmed = ack_age.map_or_else(|| since.elapsed(), Duration::from_millis);
         let stalled = self.shared.store.writing_for().unwrap_or_default();
         if !alone && unconfirmed > patience {
             self.set_silenced(Some("no majority has confirmed it"));
-        } else if stalled > Duration::from_millis(config.disk_stall_ms) {
+        } else if stalled > Duration::from_millis(stall_ms) {
             self.set_silenced(Some("its disk is stalled"));
+        } else if !alone && self.shared.election.declines.load(Ordering::Relaxed) {
+            self.set_silenced(Some("its disk is slower than those of a majority"));
         } else if unconfirmed < patience / 2 {
             // A majority is back, or the disk is, before anybody else was elected: lead on.
             self.set_silenced(None);
@@ -126,8 +132,7 @@ impl Task {
         !alone
     }
 
-    /// openraft's own heartbeats are as far apart as a call may take. The others wait no longer than their settings
-    /// say.
+    /// Sends a heartbeat if one is due.
     async fn be_heard(&self, heard: &mut Instant) {
         let leads = self.shared.raft.metrics().borrow().state == ServerState::Leader;
         // The loop turns twice in a heartbeat, and never quite on time.

@@ -462,19 +462,20 @@ fn a_flipped_byte_is_found_or_harmless() {
     }
 }
 
-#[test]
-fn the_pace_follows_a_slow_disk_and_keeps_to_the_settings_on_a_fast_one() {
-    let told = Config::default();
-    for write_ms in [0, 1, 20, 50] {
-        assert_eq!(told.clone().paced(Duration::from_millis(write_ms)), told);
-    }
-    let id = Uuid::from_u128(1);
-    for write_ms in [51, 100, 300, 2_000, u64::MAX / 100] {
-        let paced = told.clone().paced(Duration::from_millis(write_ms));
-        assert!(paced.openraft(id).is_ok(), "{paced:?}");
-        assert!(paced.election_min_ms >= write_ms * 6 && paced.heartbeat_ms >= write_ms * 2);
-        assert_eq!(paced.clone().paced(Duration::from_millis(write_ms)), paced);
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_without_a_majority_keeps_its_term_and_reports_no_leader() {
+    let cluster = TestCluster::new(3);
+    let (first, second) = (start(&cluster, 1).await, start(&cluster, 2).await);
+    leader(&[&first, &second]).await;
+    second.raft.propose(register(&cluster, 2)).await.unwrap();
+    let (leading, follower) =
+        if first.raft.is_leader() { (first, second) } else { (second, first) };
+    leading.stop().await;
+    eventually("the leader is lost", || follower.raft.leader().is_none().then_some(())).await;
+    let term = follower.raft.status().term;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(follower.raft.status().term, term);
+    leader(&[&follower, &start(&cluster, 3).await]).await;
 }
 
 /// A kill may come between any two writes of a snapshot that is installed: the node starts, and has lost nothing.

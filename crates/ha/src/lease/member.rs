@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{peers, raft};
 use synapsedb_core::ids::{Epoch, NodeId};
-use synapsedb_core::lease::Promises;
+use synapsedb_core::lease::{EXTENSION_MAX_MS, Promises};
 use synapsedb_core::state::Level;
 use synapsedb_core::version::VersionVector;
 use synapsedb_replication as replication;
@@ -108,7 +108,11 @@ impl Member {
         // The agent before this one may have promised anything.
         let state = raft.state();
         for (node, _) in state.present() {
-            member.promise(state.epoch, node, Permit::now_ms() + member.config.lease_ms);
+            member.promise(
+                state.epoch,
+                node,
+                Permit::now_ms() + member.config.lease_ms + EXTENSION_MAX_MS,
+            );
         }
         peers.serve_json(RENEW, &member, async |member, from, renewal| {
             member.grant(from, renewal).map_err(|error| error.to_string())

@@ -11,7 +11,7 @@ use synapsedb_cluster::gossip::Fault;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::lease::{Grant, Lease};
+use synapsedb_core::lease::{self, EXTENSION_MAX_MS, Grant, Lease};
 use synapsedb_core::state::ClusterState;
 use synapsedb_router::Permit;
 use tokio::sync::watch;
@@ -121,7 +121,7 @@ async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
                 let until_ms = lease.until_ms(now_ms);
                 // Both sides use only this node's lease clock and configuration.
                 assert!(
-                    until_ms <= now_ms.saturating_add(member.config.lease_ms),
+                    until_ms <= now_ms.saturating_add(member.config.lease_ms + EXTENSION_MAX_MS),
                     "the primary's permit must not last longer than the lease duration"
                 );
                 member.permit(state.epoch, member.me, until_ms);
@@ -143,7 +143,7 @@ async fn renew(
     node: NodeId,
     answers: &watch::Sender<RenewalState>,
 ) {
-    let (epoch, length_ms) = (state.epoch, member.config.lease_ms);
+    let epoch = state.epoch;
     let mut is_silent = false;
     loop {
         let (asked, asked_ms) = (Instant::now(), Permit::now_ms());
@@ -155,6 +155,11 @@ async fn renew(
         if !member.promise(epoch, node, here_ms) {
             return;
         }
+        let extension_ms =
+            lease::extension_ms(state, member.peers.network_delay().as_millis() as u64);
+        // The member ignores an expiry time beyond this length, and the extension may just have shrunk.
+        let length_ms =
+            (member.config.lease_ms + extension_ms).max(here_ms.saturating_sub(asked_ms));
         let (renewal, limit) =
             (Renewal { epoch, length_ms, until_ms }, Duration::from_millis(length_ms));
         let answer = member.peers.call_json(node, RENEW, &renewal, limit).await;
@@ -162,9 +167,8 @@ async fn renew(
         if let Ok(RenewalResponse { clock_ms, cannot_reach }) = answer {
             let answered_ms = Permit::now_ms();
             answers.send_modify(|answers| {
-                answers
-                    .lease
-                    .granted(node, Grant { asked_ms, its_clock_ms: clock_ms, answered_ms });
+                let grant = Grant { asked_ms, its_clock_ms: clock_ms, answered_ms };
+                answers.lease.granted_with_extension(node, grant, extension_ms);
                 answers.cannot_reach.remove(&node);
                 answers.cannot_reach.extend(cannot_reach.then_some(node));
             });

@@ -69,7 +69,9 @@ pub(super) async fn begin(
         let mut positions: BTreeMap<_, _> =
             received.iter().map(|(node, spooled)| (*node, spooled.get(term.node))).collect();
         let end = positions.values().copied().max().unwrap_or_default();
-        let own = member.replication.receive(term, end, RECEIVE_TIMEOUT).await;
+        // Opening a stream and receiving from it takes four round trips.
+        let limit = RECEIVE_TIMEOUT + 4 * member.peers.network_delay();
+        let own = member.replication.receive(term, end, limit).await;
         positions.insert(member.me, own);
         let voters: Vec<_> = state.active_nodes().collect();
         if own < end || !may_end_at(end, term.node, &voters, &positions) {
@@ -130,7 +132,7 @@ async fn record(
     // The publisher stamps transactions according to the local state.
     let mut states = member.raft.watch();
     let applied = async { states.wait_for(|state| has_begun(state, epoch)).await.is_ok() };
-    match timeout(STEP_TIMEOUT, applied).await {
+    match timeout(STEP_TIMEOUT + member.raft.commit_delay(), applied).await {
         Ok(true) => Ok(()),
         Ok(false) | Err(_) => {
             Err(anyhow!("the new primary term has not been applied on this node yet"))
@@ -139,7 +141,7 @@ async fn record(
 }
 
 async fn propose(member: &Member, command: Command) -> Result<()> {
-    match timeout(STEP_TIMEOUT, member.raft.propose(command)).await {
+    match timeout(STEP_TIMEOUT + member.raft.commit_delay(), member.raft.propose(command)).await {
         Ok(Ok(Outcome::Applied | Outcome::Unchanged)) => Ok(()),
         Ok(Ok(Outcome::Refused(refusal))) => Err(refusal.into()),
         Ok(Err(error)) => Err(anyhow!("could not record the primary term: {error}")),
