@@ -29,6 +29,7 @@ use crate::monitoring::snapshot::Snapshot;
 use crate::route::{Routes, schema_version};
 use crate::servers::Servers;
 use crate::servers::account::Account;
+use crate::servers::breaker::BreakerState;
 use crate::servers::dial::Dialer;
 use crate::servers::session_entry::{Activity, EndRequest, SessionEntry};
 use crate::servers::workers::{AdminCommand, Command};
@@ -442,6 +443,9 @@ impl Thread {
                 pool.sweep_listener();
             }
             self.fill_pools(&account);
+            if !is_unused && account.is_warm() && !account.is_held() {
+                self.probe_unreachable(&account);
+            }
             if self.sweeps.get() == 0 {
                 account.next_period();
             }
@@ -459,6 +463,18 @@ impl Thread {
         for address in routes.addresses() {
             let pool = account.pool(&routes.servers, &address);
             pool.fill(connections_min(&routes.servers, account));
+        }
+    }
+
+    /// Tests the servers whose circuit breaker is half open. Reads would avoid them as long as another node works.
+    fn probe_unreachable(&self, account: &Rc<Account>) {
+        let (routes, servers) = (&self.worker().routes, &self.worker().servers);
+        for address in routes.addresses() {
+            if servers.passage(address.node) == BreakerState::HalfOpen
+                && account.pool(servers, &address).probe()
+            {
+                servers.try_out(address.node);
+            }
         }
     }
 

@@ -372,6 +372,16 @@ impl Pool {
         }
     }
 
+    /// Opens a connection to test the server, if necessary in place of an idle one. Returns false if all are in use.
+    pub(crate) fn probe(self: &Rc<Self>) -> bool {
+        if self.slots.open() >= self.size_max() {
+            drop(self.take_oldest());
+        }
+        let before = self.slots.open();
+        self.fill(before + 1);
+        self.slots.open() > before
+    }
+
     /// Opens a connection with this startup packet, for the first waiting client that can use it.
     fn connect(self: &Rc<Self>, baseline: Rc<Baseline>, purpose: Purpose) {
         let (Some(servers), Some(account)) = (self.servers.upgrade(), self.account.upgrade())

@@ -100,6 +100,27 @@ async fn never_all_nodes_are_left_alone() {
     running.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_return_to_a_server_that_was_unreachable() {
+    let servers = [Server::start(), Server::start()];
+    let proxy = door(servers[0].port).await;
+    proxy.bar.send_replace(true);
+    let config = Config { workers: 1, read_wait_ms: 60_000, ..config() };
+    let addresses = [proxy.address.clone(), servers[1].address()];
+    let running = start_with(config, &addresses, Some(2), &servers[0].address());
+    let client = running.connect(Endpoint::Read).await;
+    client.batch_execute("set synapsedb.consistency = eventual").await.unwrap();
+    assert_eq!(server_port(&client).await, servers[1].port);
+    proxy.bar.send_replace(false);
+    within("reads return", Duration::from_secs(120), async {
+        while server_port(&client).await != servers[0].port {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    running.end().await;
+}
+
 /// Set in the process that may run out of file descriptors.
 const EXHAUSTED: &str = "SYNAPSEDB_TEST_EXHAUSTED";
 
