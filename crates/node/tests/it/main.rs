@@ -112,6 +112,7 @@ mod volume;
 mod vote_shapes;
 mod wraparound;
 mod xa;
+mod zones;
 
 use std::io::Write as _;
 use std::path::PathBuf;

@@ -9,6 +9,7 @@ mod migrations;
 mod plans;
 mod reads;
 mod writes;
+mod zones;
 
 use synapsedb_dev::client::Session;
 use synapsedb_dev::{Cluster, eventually};
