@@ -251,7 +251,7 @@ pub fn new(
         is_leader: Box::new(move || leader.is_leader()),
         lag_ms: Box::new(move |node| databases.greatest_lag_ms(node)),
         stand: Box::new(move || candidate.stand_for_election()),
-        decline_leadership: Box::new(move |declines| _ = (&voter, declines)),
+        decline_leadership: Box::new(move |declines| voter.decline_leadership(declines)),
         disk,
         propose: Arc::new(move |command| {
             let raft = proposer.clone();

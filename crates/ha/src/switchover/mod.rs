@@ -60,9 +60,9 @@ const PATIENCE_MAX: u32 = 4;
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long it is tried.
 const TRIED_FOR: Duration = Duration::from_secs(15);
-/// How many syncs of the primary's disk are allowed for in addition to [`ENDED_WITHIN`] and to [`HELD_FOR`].
-const SYNCS_TO_END: u32 = 8;
-const SYNCS_TO_HOLD: u32 = 14;
+/// How many syncs of the primary's disk, each with a round trip, extend [`ENDED_WITHIN`] and [`HELD_FOR`].
+const STEPS_TO_END: u32 = 8;
+const STEPS_TO_HOLD: u32 = 14;
 /// Longer sync times do not extend the pause further.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -399,7 +399,8 @@ impl Switchover {
         let view = self.gossip.view();
         let disk = view.members.get(&primary).and_then(|member| member.facts.as_ref()?.disk);
         let sync = Duration::from_millis(disk.map_or(0, |disk| disk.median_ms)).min(SYNC_TIME_MAX);
-        (ENDED_WITHIN * factor + sync * SYNCS_TO_END, HELD_FOR * factor + sync * SYNCS_TO_HOLD)
+        let step = sync + self.peers.network_delay();
+        (ENDED_WITHIN * factor + step * STEPS_TO_END, HELD_FOR * factor + step * STEPS_TO_HOLD)
     }
 
     /// Why a node's data is unfit for a primary. `force` overrides a gap only if no complete node is running.
