@@ -77,7 +77,7 @@ for number in $(seq $#); do hand_out "$number"; done
 cp "$data/ca/ca.crt" /ca/
 
 say 'waiting for the nodes'
-synapsedb up --data "$data" --timeout "${SYNAPSEDB_INIT_TIMEOUT:-300}" >/dev/null ||
+synapsedb up --data "$data" --sample --timeout "${SYNAPSEDB_INIT_TIMEOUT:-300}" >/dev/null ||
     die 'the cluster is not ready; the lines above say which node, and `docker-compose logs` of its manager and its
 server says why. Then start this again: docker-compose restart cluster-init'
 [ -n "${is_new:-}" ] || compare_password "$1"

@@ -12,9 +12,11 @@ use prometheus_client::registry::Registry;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::wait::Wait;
 use synapsedb_cluster::{gossip, peers, postgres, raft};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::stall::Work;
 use synapsedb_replication as replication;
 use time::OffsetDateTime;
 use tokio::sync::{Notify, watch};
@@ -261,7 +263,11 @@ impl BackupContext {
                 }
             }
         };
-        let reached = timeout(ARCHIVED_WITHIN, reached).await;
+        let observe = || {
+            let position = self.archived.borrow().unwrap_or(Lsn::ZERO);
+            Work { counters: [("archived".to_owned(), position.0)].into(), ..Work::default() }
+        };
+        let reached = Wait::unless_stalled(ARCHIVED_WITHIN).run(reached, observe, |_| {}).await;
         let reached = reached.context("timed out waiting for WAL to be archived")?;
         let reached = reached.context("the agent is stopping")?;
         reached.context("WAL archiving was interrupted")?;

@@ -8,6 +8,7 @@ use anyhow::Result;
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use serde::Serialize;
+use synapsedb_core::stall::Work;
 use utoipa::openapi::OpenApi;
 
 use crate::runtime::tasks::{BoxedTask, Shutdown, Tasks};
@@ -165,6 +166,14 @@ impl Components {
     /// The error of the first one that ended by itself.
     pub async fn run(self, grace: Duration) -> Result<()> {
         self.tasks.run(grace).await
+    }
+
+    /// See [`Tasks::run_observing`].
+    ///
+    /// # Errors
+    /// As for [`Components::run`].
+    pub async fn run_observing(self, grace: Duration, observe: impl FnMut() -> Work) -> Result<()> {
+        self.tasks.run_observing(grace, observe).await
     }
 }
 

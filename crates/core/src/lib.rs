@@ -6,7 +6,8 @@
 //!
 //! | shape | signature | modules |
 //! |---|---|---|
-//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`switchover`], [`two_phase`] |
+//! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`stall`] |
+//! | | | [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
@@ -50,6 +51,7 @@ pub mod rewrite;
 pub mod sequence;
 pub mod shard;
 pub mod source;
+pub mod stall;
 pub mod state;
 pub mod suspect;
 pub mod switchover;

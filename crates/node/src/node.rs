@@ -20,6 +20,7 @@ use synapsedb_ops::membership::{Participation, join_cluster};
 use synapsedb_ops::{activity, cluster_config, doctor, installed, operations, remote_seed};
 use synapsedb_replication as replication;
 use synapsedb_router as router;
+use synapsedb_router::Environment;
 use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
 use synapsedb_sharding as sharding;
 
@@ -36,6 +37,7 @@ pub async fn run(
 ) -> Result<Option<router::Clients>> {
     let grace = Duration::from_millis(config.node.stop_timeout_ms);
     let (dir, end) = (config.node.data_dir.clone(), Shutdown::new());
+    let mut server = postgres::progress::ServerMonitor::new(&config.postgres.data_dir);
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
     agent.add(synapsedb_ops::log_rotation::new(&config));
@@ -55,7 +57,7 @@ pub async fn run(
         end.cancel();
         Ok(clients)
     };
-    Ok(tokio::try_join!(agent.run(grace), ending)?.1)
+    Ok(tokio::try_join!(agent.run_observing(grace, || server.observe()), ending)?.1)
 }
 
 /// The components whose clients and server outlive the agent when another agent replaces it.
@@ -85,16 +87,11 @@ async fn start(
     let databases = &data.within(|| agent.add(replication::databases::new(cluster, replication)));
     let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
     let failover = &agent.add(new_failover(&loaded, cluster, postgres, replication, databases)?);
+    agent.add(synapsedb_ops::work::new(&loaded, replication, databases));
     let service = || Arc::new(replication.clone());
-    let mut world = router::Environment::new(
-        &config.router,
-        cluster,
-        postgres,
-        service(),
-        replication.transactions(),
-        read_again,
-        development,
-    );
+    let (routing, txns) = (&config.router, replication.transactions());
+    let mut world =
+        Environment::new(routing, cluster, postgres, service(), txns, read_again, development);
     let maintenance =
         data.within(|| agent.add(maintenance::new(cluster, postgres, service(), databases, &jobs)));
     let sharding = data.within(|| agent.add(sharding::new(cluster, config.operations.data_dir)));

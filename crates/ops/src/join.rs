@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::ClusterState;
 
@@ -28,7 +29,7 @@ pub struct Join {
     /// The store whose latest backup is copied instead of a running server.
     pub store: Option<synapsedb_backup::Config>,
     /// The timeout of each wait for other nodes.
-    pub timeout: Duration,
+    pub timeout: Timeout,
     /// The zone and priority of the new node.
     pub labels: layout::LabelOptions,
 }

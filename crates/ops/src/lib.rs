@@ -4,7 +4,7 @@
 //! **Layers:** `installed` ←
 //! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `retained` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
-//! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` ← `join` · `part`
+//! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` · `work` ← `join` · `part`
 
 pub mod activity;
 pub mod client;
@@ -29,4 +29,5 @@ pub mod server_control;
 pub mod supervisor;
 pub mod upgrade;
 mod voter;
+pub mod work;
 pub mod workspace;

@@ -1,9 +1,8 @@
 //! Permanently removes a node, after all other nodes have received and applied its transactions.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::raft::api::ChangeBody;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{Level, MemberStatus};
@@ -16,7 +15,7 @@ use crate::layout::{self, Cluster};
 pub fn run(
     cluster: &Cluster,
     id: NodeId,
-    timeout: Duration,
+    timeout: Timeout,
     progress: &mut dyn Progress,
 ) -> Result<()> {
     let agents = Agents::new(cluster);

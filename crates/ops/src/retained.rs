@@ -16,6 +16,12 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.with_file_name(name)
 }
 
+/// The kept directories of a node.
+pub(crate) fn existing(config: &AgentConfig) -> Vec<String> {
+    let kept = [path(&config.postgres.data_dir), path(&config.replication.spool_dir)];
+    kept.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect()
+}
+
 /// Renames a directory. If an interrupted attempt has done so, `dir` is part of that attempt's copy, and stays.
 pub(crate) fn keep(dir: &Path) -> Result<()> {
     let kept = path(dir);

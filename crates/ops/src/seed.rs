@@ -19,6 +19,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_pg::replication as walsender;
 use synapsedb_replication::seed::{self, SourceNode};
 
+use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
 use crate::{omitted_shards, restore, retained};
@@ -29,8 +30,10 @@ pub struct Plan<'a> {
     pub config: &'a AgentConfig,
     /// Who the node will be.
     pub identity: &'a Identity,
-    /// The source of the copy.
-    pub from: CopySource<'a>,
+    /// The running server of the copied node.
+    pub server: SourceServer,
+    /// The backup that is read instead of that server, with the WAL that was written since.
+    pub backup: Option<&'a restore::Plan>,
     /// The node that is copied.
     pub copied: SourceNode,
     /// Answers where the spools of the copied node lie, as they are at that moment.
@@ -46,15 +49,7 @@ pub struct Plan<'a> {
     /// The nodes that were removed from the cluster.
     pub departed: BTreeSet<NodeId>,
     /// Waits until the copied node has everything in its spools that its server committed before this.
-    pub await_spooled: &'a dyn Fn(Lsn) -> Result<()>,
-}
-
-/// The source of the physical copy.
-pub enum CopySource<'a> {
-    /// The running server.
-    Server(SourceServer),
-    /// A backup of it, with the WAL that it has written since.
-    Store(&'a restore::Plan),
+    pub await_spooled: &'a dyn Fn(Lsn, &mut dyn Progress) -> Result<()>,
 }
 
 /// What the other nodes have received from the node's earlier incarnations.
@@ -73,15 +68,15 @@ pub struct EarlierIncarnations {
 ///
 /// # Errors
 /// What failed; the node's own data is untouched until the copy is complete, and the copied node is never changed.
-pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<Vec<String>> {
-    let given = given(plan, &mut on_progress).await;
-    plan.config.server_control().stop()?;
+pub async fn run(plan: &Plan<'_>, progress: &mut dyn Progress) -> Result<Vec<String>> {
+    let given = given(plan, progress).await;
+    plan.config.server_control().stop(|text| progress.report(text))?;
     // The pg_basebackup of a killed attempt may still be running, so each attempt has its own directory.
     let mut config = copy::partial(&plan.workspace.create(plan.config)?);
     if let Some(setting) = config.settings.get_mut("data_directory") {
         *setting = config.data_dir.display().to_string();
     }
-    let (server, lacks_shards) = start_copy(plan, &config, &mut on_progress).await?;
+    let (server, lacks_shards) = start_copy(plan, &config, progress).await?;
     let adopted = async {
         let replayed = seed::replayed(server.target()).await?;
         let mut holds = Vec::new();
@@ -102,17 +97,17 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     if end <= plan.used_wal {
         copy::begin_wal_after(&config, plan.used_wal, timeline)?;
     }
-    on_progress("Copying the spools");
+    progress.report("Copying the spools");
     let replication = &plan.config.replication;
     // What the copied server had applied is in them already.
-    (plan.await_spooled)(replayed)?;
+    (plan.await_spooled)(replayed, progress)?;
     if plan.keeps_data {
         retained::keep(&replication.spool_dir)?;
     }
     // Nothing of the node's own belongs to the life that begins.
     remove(&replication.spool_dir)?;
     let spools = tokio::task::block_in_place(plan.spools)?;
-    on_progress("Creating the replication slot and the spool");
+    progress.report("Creating the replication slot and the spool");
     let server = PrivateServer::start(config.clone()).await?;
     let begun = async {
         let mut short = Vec::new();
@@ -129,7 +124,7 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
     if plan.keeps_data {
         retained::keep(&plan.config.postgres.data_dir)?;
     }
-    on_progress("Installing the copy");
+    progress.report("Installing the copy");
     plan.config.server_control().replace_data(&config.data_dir)?;
     Ok(short)
 }
@@ -139,16 +134,15 @@ pub async fn run(plan: &Plan<'_>, mut on_progress: impl FnMut(&str)) -> Result<V
 async fn start_copy(
     plan: &Plan<'_>,
     config: &postgres::Config,
-    on_progress: &mut impl FnMut(&str),
+    progress: &mut dyn Progress,
 ) -> Result<(PrivateServer, bool)> {
     let mut omitted = 0;
-    let server = match &plan.from {
-        CopySource::Server(original) => {
-            on_progress(&format!("Copying the server of node {}", plan.copied.node));
-            let (backup, original) = (config.clone(), original.clone());
-            tokio::task::spawn_blocking(move || copy::base_backup(&backup, &original))
-                .await
-                .context("the copy was interrupted")??;
+    let server = match plan.backup {
+        None => {
+            let what = format!("Copying the server of node {}", plan.copied.node);
+            progress.report(&what);
+            let report = |text: &str| progress.report(&format!("{what}: {text}"));
+            tokio::task::block_in_place(|| copy::base_backup(config, &plan.server, report))?;
             if plan.config.postgres.mode == postgres::Mode::Attached {
                 // The server keeps its own file, and the source's would override the private server's addresses.
                 std::fs::write(config.data_dir.join("postgresql.auto.conf"), "")?;
@@ -156,39 +150,38 @@ async fn start_copy(
             let mut config = config.clone();
             omitted = omitted_shards::create_files(&config.data_dir)?;
             if omitted > 0 {
-                on_progress(&format!("Skipped {} kB of partially stored tables", omitted / 1024));
+                progress
+                    .report(&format!("Skipped {} kB of partially stored tables", omitted / 1024));
                 // Some WAL records have no page image, and find a page of zeros.
                 let settings = [("ignore_invalid_pages", "on"), ("autovacuum", "off")];
                 config
                     .settings
                     .extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
             }
-            on_progress("Replaying the WAL of the copy");
-            let server = PrivateServer::start_trusting(config).await?;
+            progress.report("Replaying the WAL of the copy");
+            let report =
+                |text: &str| progress.report(&format!("Replaying the WAL of the copy: {text}"));
+            let server = PrivateServer::start_trusting(config, report).await?;
             restore::set_agent_password(&server).await?;
             server
         }
-        CopySource::Store(backup) => {
-            restore::replay(backup, config, |done, all| {
-                on_progress(&restore::fetch_progress(done, all));
-            })
-            .await?
+        Some(backup) => {
+            let server = restore::replay(backup, config, progress).await?;
+            tokio::task::block_in_place(|| copy::inherit_settings(config, &plan.server))?;
+            server
         }
     };
     Ok((server, omitted > 0))
 }
 
 /// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.
-async fn given(
-    plan: &Plan<'_>,
-    on_progress: &mut impl FnMut(&str),
-) -> Option<Vec<seed::SequenceValue>> {
+async fn given(plan: &Plan<'_>, progress: &mut dyn Progress) -> Option<Vec<seed::SequenceValue>> {
     let (last, postgres) = (plan.last_commit?, &plan.config.postgres);
     let is_attached = postgres.mode == postgres::Mode::Attached;
     if !is_attached && !postgres.data_dir.join("PG_VERSION").exists() {
         return None;
     }
-    on_progress("Reading sequence values from the old server");
+    progress.report("Reading sequence values from the old server");
     let asked = async {
         if is_attached {
             return seed::given(&postgres::target(postgres)?, last).await;
@@ -201,7 +194,8 @@ async fn given(
     match asked.await {
         Ok(given) => given,
         Err(error) => {
-            on_progress(&format!("Could not read sequence values from the old server: {error:#}"));
+            progress
+                .report(&format!("Could not read sequence values from the old server: {error:#}"));
             None
         }
     }

@@ -9,8 +9,10 @@ use synapsedb_backup::store::Store;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::postgres::copy::SourceServer;
 use synapsedb_cluster::postgres::{self, Mode};
+use synapsedb_cluster::runtime::wait::{Timeout, Wait};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::stall::Work;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_replication::seed::SourceNode;
 use tokio::runtime::Runtime;
@@ -23,8 +25,10 @@ use crate::layout::{Cluster, Node};
 use crate::omitted_shards;
 use crate::remote_seed::{self, SourceDetails};
 use crate::restore::{Plan, Target};
-use crate::seed::{self, CopySource, EarlierIncarnations};
+use crate::seed::{self, EarlierIncarnations};
 use crate::workspace::Workspace;
+
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The copy of a node that the cluster has admitted. The caller holds the lock of the node's agent.
 pub struct Seeding<'a> {
@@ -39,7 +43,7 @@ pub struct Seeding<'a> {
     /// Absent for a new node.
     pub earlier: Option<EarlierIncarnations>,
     /// The timeout of each wait for other nodes.
-    pub timeout: Duration,
+    pub timeout: Timeout,
 }
 
 /// A backup whose node still archives its WAL.
@@ -77,16 +81,17 @@ impl Seeding<'_> {
             config: &config,
             workspace: &workspace,
             identity,
-            from: stored.as_ref().map_or(CopySource::Server(server), CopySource::Store),
+            server,
+            backup: stored.as_ref(),
             copied: SourceNode { node: source, incarnation: member.incarnation },
             spools: &|| link.spools(&workspace),
             used_wal: self.earlier.map_or(Lsn::ZERO, |earlier| earlier.through),
             keeps_data: self.earlier.is_some_and(|earlier| earlier.keeps_data),
             last_commit: details.last_commit(),
             departed: departed.map(|(node, _)| *node).collect(),
-            await_spooled: &|lsn| agents.await_spooled(source, lsn, timeout),
+            await_spooled: &|lsn, progress| agents.await_spooled(source, lsn, timeout, progress),
         };
-        let seeded = Runtime::new()?.block_on(seed::run(&plan, |text| progress.report(text)));
+        let seeded = Runtime::new()?.block_on(seed::run(&plan, progress));
         let removed = workspace.remove();
         seeded.and_then(|short| removed.map(|()| short))
     }
@@ -174,21 +179,26 @@ impl Backup {
     fn until_now(
         &self,
         cluster: &Cluster,
-        timeout: Duration,
+        timeout: Timeout,
         progress: &mut dyn Progress,
     ) -> Result<Plan> {
         let (agents, node) = (Agents::new(cluster), cluster.node(self.record.copy.node.get())?);
         let now = agents.published(node.id).unwrap_or(Lsn::ZERO);
-        agents.wait(progress, "Archiving the WAL", timeout, |_| {
-            let archive = api::post(node, "/backup/archive", &json!({}))?;
-            let archived = archive["archived_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
-            ensure!(
-                archived >= Some(now),
-                "node {} has not archived it; `synapsedb status` shows why",
-                node.id
-            );
-            Ok(())
-        })?;
+        let mut wait = Wait::new(timeout);
+        loop {
+            let archive = api::post(node, "/backup/archive", &json!({})).unwrap_or_default();
+            let archived: Option<Lsn> =
+                archive["archived_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
+            if archived >= Some(now) {
+                break;
+            }
+            let (mut work, archived) = (Work::default(), archived.unwrap_or(Lsn::ZERO));
+            work.add("archived", archived.0, format!("Archiving the WAL: at {archived} of {now}"));
+            wait.check(&work, |text| progress.report(text)).with_context(|| {
+                format!("node {} has not archived its WAL; `synapsedb status` shows why", node.id)
+            })?;
+            std::thread::sleep(ARCHIVE_POLL_INTERVAL);
+        }
         Runtime::new()?.block_on(Plan::new(self.store.clone(), self.record.clone(), Target::Latest))
     }
 }
@@ -198,7 +208,7 @@ pub fn await_active(
     cluster: &Cluster,
     node: &Node,
     has_agent: bool,
-    timeout: Duration,
+    timeout: Timeout,
     progress: &mut dyn Progress,
 ) -> Result<String> {
     let id = node.id;

@@ -6,15 +6,18 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files::{publish_dir, remove};
+use synapsedb_cluster::postgres::progress::ServerMonitor;
 use synapsedb_cluster::postgres::{self, Mode};
+use synapsedb_cluster::runtime::wait::Wait;
 use synapsedb_pg::{Host, client};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Replaces the 60 seconds after which `pg_ctl` fails regardless of progress.
+const PG_CTL_TIMEOUT_S: &str = "2592000";
 /// Marks a replacement directory whose entries are being moved, after the old data has been removed.
 const MOVING: &str = "synapsedb.moving";
 
@@ -28,7 +31,7 @@ pub struct Config {
     pub start_command: String,
     /// The attached server's data directory, as the agent sees it.
     pub data_dir: Option<PathBuf>,
-    /// The timeout of each command, in milliseconds.
+    /// How long a command may run while the server makes no progress, in milliseconds.
     pub command_timeout_ms: u64,
 }
 
@@ -81,13 +84,21 @@ impl ServerControl<'_> {
         Ok(())
     }
 
+    /// Observes the server's recovery and shutdown.
+    pub(crate) fn monitor(self) -> ServerMonitor {
+        let attached =
+            self.commands.data_dir.as_ref().filter(|_| self.server.mode == Mode::Attached);
+        ServerMonitor::new(attached.unwrap_or(&self.server.data_dir))
+    }
+
     /// Stops the server if it runs. A running agent restarts a managed server.
-    pub(crate) fn stop(self) -> Result<()> {
+    pub(crate) fn stop(self, mut report: impl FnMut(&str)) -> Result<()> {
+        let report = |text: &str| report(&format!("Stopping the server: {text}"));
         if self.server.mode == Mode::Managed {
             let timeout = Duration::from_millis(self.server.stop_timeout_ms);
-            return postgres::stop_leftover(&self.server.data_dir, timeout).map(drop);
+            return postgres::stop_reporting(&self.server.data_dir, timeout, report).map(drop);
         }
-        let stopped = self.run("stop_command", &self.commands.stop_command);
+        let stopped = self.run("stop_command", &self.commands.stop_command, report);
         if self.is_listening()? {
             stopped?;
             bail!("the server is still running after operations.stop_command");
@@ -101,7 +112,8 @@ impl ServerControl<'_> {
         if self.server.mode == Mode::Managed || self.is_listening()? {
             return Ok(());
         }
-        self.run("start_command", &self.commands.start_command)
+        let report = |text: &str| tracing::info!("Starting the server: {text}");
+        self.run("start_command", &self.commands.start_command, report)
     }
 
     /// Moves the data in `new` into the data directory of the stopped server. A repeated call completes an interrupted
@@ -133,23 +145,26 @@ impl ServerControl<'_> {
     }
 
     /// The command inherits the log. A pipe would stay open for as long as the server that it starts.
-    fn run(self, key: &str, command: &str) -> Result<()> {
-        let child = Command::new("/bin/sh").args(["-c", command]).stdin(Stdio::null()).spawn();
+    fn run(self, key: &str, command: &str, report: impl FnMut(&str)) -> Result<()> {
+        let mut shell = Command::new("/bin/sh");
+        shell.env(
+            "PGCTLTIMEOUT",
+            std::env::var_os("PGCTLTIMEOUT").unwrap_or(PG_CTL_TIMEOUT_S.into()),
+        );
+        let child = shell.args(["-c", command]).stdin(Stdio::null()).spawn();
         let mut child = child.with_context(|| format!("could not run operations.{key}"))?;
-        let deadline = Instant::now() + Duration::from_millis(self.commands.command_timeout_ms);
-        while Instant::now() < deadline {
-            if let Some(status) = child.try_wait()? {
-                ensure!(
-                    status.success(),
-                    "operations.{key} failed ({status}); its output is in task.log"
-                );
-                return Ok(());
-            }
-            std::thread::sleep(POLL_INTERVAL);
+        let wait = Wait::unless_stalled(Duration::from_millis(self.commands.command_timeout_ms));
+        let mut monitor = self.monitor();
+        let has_exited = || !matches!(child.try_wait(), Ok(None));
+        let waited = wait.until(has_exited, || monitor.observe(), report);
+        if waited.is_err() {
+            child.kill()?;
         }
-        child.kill()?;
-        child.wait()?;
-        bail!("operations.{key} exceeded operations.command_timeout_ms")
+        let status = child.wait()?;
+        waited
+            .with_context(|| format!("operations.{key} exceeded operations.command_timeout_ms"))?;
+        ensure!(status.success(), "operations.{key} failed ({status}); its output is in task.log");
+        Ok(())
     }
 }
 

@@ -14,9 +14,12 @@ use anyhow::{Context as _, Result};
 use rustix::process::{Pid, Signal, kill_process_group};
 use synapsedb_cluster::os::pid_file::{self, PidFile};
 use synapsedb_cluster::os::process::Process;
+use synapsedb_cluster::postgres::progress::ServerMonitor;
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::wait::Wait;
 use synapsedb_cluster::runtime::watchdog::{AgentEvent, Watchdog};
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::stall::Work;
 use tokio::process::Child;
 
 use crate::config::AgentConfig;
@@ -27,9 +30,9 @@ use crate::workspace::Workspace;
 pub const FALLBACK: &str = "synapsedb.fallback";
 /// In a node's directory: locked by the process that runs the node's task.
 pub const WORKER_PID_FILE: &str = "task.pid";
-/// How long an agent may take to stop, its server included, before it is killed.
+/// How long an agent may take to stop before it is killed. Progress of its server's shutdown restarts this time.
 pub const AGENT_STOP: Duration = Duration::from_secs(60);
-/// How long a server may take to stop that a killed agent left.
+/// How long the shutdown of a server that a killed agent has left may stall.
 pub const SERVER_STOP: Duration = Duration::from_secs(30);
 /// The first wait before an agent that has failed to start is started again; it doubles.
 const RETRY_MIN: Duration = Duration::from_millis(250);
@@ -50,6 +53,34 @@ pub fn running(cluster: &Cluster) -> Option<Process> {
 /// The agent of a node, if one runs.
 pub fn running_agent(cluster: &Cluster, node: &Node) -> Option<Process> {
     pid_file::holder(&cluster.node_dir(node.id).join("agent.pid"))
+}
+
+/// Blocks until a supervisor or an agent has exited, unless the shutdown of this host's servers stalls for `limit`.
+/// Returns whether the process has exited.
+pub fn await_exit(
+    cluster: &Cluster,
+    process: Process,
+    limit: Duration,
+    report: impl FnMut(&str),
+) -> bool {
+    let monitor = |node: &Node| (node.id, server_monitor(&cluster.node_dir(node.id)));
+    let mut monitors: Vec<_> = cluster.nodes.iter().map(monitor).collect();
+    let observe = || {
+        let mut work = Work::default();
+        for (id, monitor) in &mut monitors {
+            work.include(&format!("node {id}"), monitor.observe());
+        }
+        work
+    };
+    Wait::unless_stalled(limit).until(|| !process.is_alive(), observe, report).is_ok()
+}
+
+/// Observes a node's server, even if its configuration has become invalid.
+pub(crate) fn server_monitor(node_dir: &Path) -> ServerMonitor {
+    match AgentConfig::of_node(node_dir) {
+        Ok(config) => config.server_control().monitor(),
+        Err(_) => ServerMonitor::new(&node_dir.join("pgdata")),
+    }
 }
 
 /// Interrupts a node's task, which its agent resumes, and stops the task's private servers.
@@ -269,12 +300,15 @@ impl AgentMonitor {
 
     async fn stop(&self, agent: &mut Agent) {
         agent.process.signal(Signal::TERM);
-        if tokio::time::timeout(AGENT_STOP, agent.ended()).await.is_ok() {
+        let (wait, mut monitor) = (Wait::unless_stalled(AGENT_STOP), server_monitor(&self.dir));
+        let report = |text: &str| tracing::info!("stopping {}: {text}", self.name);
+        if wait.run(agent.ended(), || monitor.observe(), report).await.is_ok() {
             tracing::info!("stopped the agent of {}", self.name);
             return;
         }
         tracing::warn!("the agent of {} did not stop within {AGENT_STOP:?}: killing it", self.name);
         agent.process.signal(Signal::KILL);
-        agent.ended().await;
+        // A process that waits for a failed disk does not exit.
+        let _ = tokio::time::timeout(AGENT_STOP, agent.ended()).await;
     }
 }

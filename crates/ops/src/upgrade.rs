@@ -16,7 +16,7 @@ use crate::config::AgentConfig;
 ///
 /// # Errors
 /// What failed. The node has its old data then, and this can be done again.
-pub async fn run(config: &AgentConfig, newer: &Binaries) -> Result<()> {
+pub async fn run(config: &AgentConfig, newer: &Binaries, report: impl FnMut(&str)) -> Result<()> {
     let identity = config.identity()?;
     let mut old = postgres::Config { listen: String::new(), ..config.postgres.clone() };
     // pg_upgrade refuses a slot that has anything left to read.
@@ -29,7 +29,7 @@ pub async fn run(config: &AgentConfig, newer: &Binaries) -> Result<()> {
     server.stop().await;
     let kept = kept?;
 
-    postgres::upgrade::copy(&old, &new, &kept.commit_times)?;
+    postgres::upgrade::copy(&old, &new, &kept.commit_times, report)?;
     copy::begin_wal_after(&new, kept.used, 1)?;
     let server = PrivateServer::start(new.clone()).await?;
     let entered = upgrade::enter(server.target(), &identity, &config.replication, &kept).await;

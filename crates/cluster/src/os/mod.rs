@@ -5,3 +5,4 @@ pub mod log_file;
 pub mod pid_file;
 pub mod process;
 pub mod tcp;
+pub mod usage;

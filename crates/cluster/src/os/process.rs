@@ -14,6 +14,8 @@ use tokio::io::Interest;
 const POLL: Duration = Duration::from_millis(50);
 /// Fields of `/proc/<pid>/stat`.
 const PARENT: usize = 4;
+const USER_TIME: usize = 14;
+const SYSTEM_TIME: usize = 15;
 const START_TIME: usize = 22;
 
 /// This program, also when its file was replaced while it ran.
@@ -56,11 +58,27 @@ impl Process {
 
     /// The earliest of its children that is still alive.
     pub fn oldest_child(&self) -> Option<Self> {
+        self.children().into_iter().min_by_key(|child| (child.started, child.pid))
+    }
+
+    /// Its children that are still alive.
+    pub fn children(&self) -> Vec<Self> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.filter(|pid| stat_field(*pid, PARENT) == Some(self.pid.into()))
             .filter_map(Self::find)
-            .min_by_key(|child| (child.started, child.pid))
+            .collect()
+    }
+
+    /// Its command line, or the title with which it has replaced the command line.
+    pub fn title(&self) -> String {
+        let bytes = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).replace('\0', " ").trim().to_owned()
+    }
+
+    /// The CPU time that it has used, in clock ticks.
+    pub fn cpu_ticks(&self) -> Option<u64> {
+        Some(stat_field(self.pid, USER_TIME)? + stat_field(self.pid, SYSTEM_TIME)?)
     }
 
     /// Where its program can be read, also after the file was replaced.

@@ -2,18 +2,22 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_core::lsn::Lsn;
 
 use super::data_dir::PARTIAL_COPY;
 use super::probe::{Probe, probe};
-use super::server::{Server, stop_leftover};
-use super::{Binaries, Config, OsUser, data_dir, target};
+use super::progress::{ServerMonitor, run_program};
+use super::server::{Server, log_progress, stop_leftover};
+use super::{Binaries, Config, OsUser, config_files, data_dir, target};
+use crate::runtime::wait::Wait;
 
 /// How often a server that starts is asked.
 const POLL: Duration = Duration::from_millis(100);
+/// How long `pg_basebackup` may be idle. It first waits for a checkpoint, whose progress only the source can observe.
+const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The size of a WAL segment, which initdb is never told otherwise.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
@@ -55,12 +59,12 @@ pub fn clear(config: &Config) {
     }
 }
 
-/// Copies a running server with `pg_basebackup` into `config.data_dir`, which is made. Blocks for as long as it takes.
+/// Copies a running server with `pg_basebackup` into `config.data_dir`, which is made. Blocks while it advances.
 /// Tablespaces become in-place tablespaces, because their locations may be in use on this host.
 ///
 /// # Errors
 /// There are no programs of that version, the server refuses, or the disk does.
-pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
+pub fn base_backup(config: &Config, source: &SourceServer, report: impl FnMut(&str)) -> Result<()> {
     let user = OsUser::for_server(&config.os_user)?;
     let binaries = Binaries::find(config.bin_dir.as_deref(), Some(source.major))?;
     let dir = &config.data_dir;
@@ -70,16 +74,8 @@ pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
     if let Some(user) = &user {
         user.own(dir)?;
     }
-    let client = |program: &str| {
-        let mut command = data_dir::command(&binaries.program(program), user.as_ref());
-        command
-            .env("PGPASSWORD", &source.password)
-            .env("PGDATABASE", &config.database)
-            .args(["--host=127.0.0.1", "--no-password"])
-            .arg(format!("--port={}", source.port))
-            .arg(format!("--username={}", source.role));
-        command
-    };
+    let client =
+        |program: &str| source_client(&binaries.program(program), user.as_ref(), config, source);
     let tablespaces = list_tablespaces(client("psql"))?;
     let staging = |oid: &str| dir.join(format!("tablespace-{oid}"));
     let mut command = client("pg_basebackup");
@@ -90,7 +86,8 @@ pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
             .arg("--tablespace-mapping")
             .arg(paths.map(|path| path.replace('=', "\\=")).join("="));
     }
-    succeeded("pg_basebackup", &command.output().context("could not run pg_basebackup")?)?;
+    let output = run_program(&mut command, COPY_STALL_TIMEOUT, report);
+    succeeded("pg_basebackup", &output.context("could not run pg_basebackup")?)?;
     // WAL replay would create a new tablespace in the location that the source server uses.
     ensure!(
         list_tablespaces(client("psql"))? == tablespaces,
@@ -102,7 +99,42 @@ pub fn base_backup(config: &Config, source: &SourceServer) -> Result<()> {
             .and_then(|()| std::fs::rename(staging(oid), &link))
             .with_context(|| format!("could not move a tablespace to {}", link.display()))?;
     }
-    Ok(())
+    config_files::disable_locations(dir)?;
+    inherit_settings(config, source)
+}
+
+/// Gives a copy that lacks a `postgresql.conf` the settings of its source. Blocks.
+///
+/// # Errors
+/// The source cannot be queried, or the file cannot be written.
+pub fn inherit_settings(config: &Config, source: &SourceServer) -> Result<()> {
+    config_files::complete(&config.data_dir, || {
+        let user = OsUser::for_server(&config.os_user)?;
+        let binaries = Binaries::find(config.bin_dir.as_deref(), Some(source.major))?;
+        let mut psql = source_client(&binaries.program("psql"), user.as_ref(), config, source);
+        // The database's owner controls the default search path.
+        psql.env("PGOPTIONS", "-c search_path=pg_catalog,pg_temp -c role=none");
+        psql.args(["-XAt", "--command", include_str!("file_settings.sql")]);
+        let output = psql.output().context("could not run psql")?;
+        succeeded("reading the settings of the source server", &output)?;
+        Ok(output.stdout)
+    })
+}
+
+fn source_client(
+    program: &Path,
+    user: Option<&OsUser>,
+    config: &Config,
+    source: &SourceServer,
+) -> Command {
+    let mut command = data_dir::command(program, user);
+    command
+        .env("PGPASSWORD", &source.password)
+        .env("PGDATABASE", &config.database)
+        .args(["--host=127.0.0.1", "--no-password"])
+        .arg(format!("--port={}", source.port))
+        .arg(format!("--username={}", source.role));
+    command
 }
 
 /// The OID and location of each tablespace outside the data directory.
@@ -194,20 +226,24 @@ impl PrivateServer {
     /// Starts the server and waits until it takes sessions, its recovery included.
     ///
     /// # Errors
-    /// It ends, or takes longer than `postgres.start_timeout_ms`.
+    /// The server exits, or makes no progress for `postgres.start_timeout_ms`.
     pub async fn start(config: Config) -> Result<Self> {
-        Self::begin(config, false).await
+        Self::begin(config, false, log_progress).await
     }
 
-    /// The same on a copy whose passwords are not known: it asks for none.
+    /// The same on a copy whose passwords are not known: it asks for none. Reports the progress of recovery.
     ///
     /// # Errors
     /// As [`PrivateServer::start`].
-    pub async fn start_trusting(config: Config) -> Result<Self> {
-        Self::begin(config, true).await
+    pub async fn start_trusting(config: Config, report: impl FnMut(&str)) -> Result<Self> {
+        Self::begin(config, true, report).await
     }
 
-    async fn begin(mut config: Config, trusting: bool) -> Result<Self> {
+    async fn begin(
+        mut config: Config,
+        trusting: bool,
+        mut report: impl FnMut(&str),
+    ) -> Result<Self> {
         let user = OsUser::for_server(&config.os_user)?;
         // Recovery fails unless it has room for all transactions that the source server had prepared.
         let needed = recorded_prepared_transactions(&config, user.as_ref()).unwrap_or(0);
@@ -217,18 +253,15 @@ impl PrivateServer {
         // Without this, recovery from a base backup panics at a directory in pg_tblspc.
         config.settings.insert("allow_in_place_tablespaces".to_owned(), "on".to_owned());
         let target = target(&config)?;
-        // An attached source can have its configuration outside the data directory.
-        let main = config.data_dir.join("postgresql.conf");
-        if !main.exists() {
-            std::fs::write(&main, "")?;
-        }
+        config_files::create_missing(&config.data_dir, user.as_ref())?;
         let binaries = data_dir::prepare(&config, user.as_ref(), None)?;
         if trusting {
             data_dir::trust_socket(&config, user.as_ref())?;
         }
         let server = Server::adopt_or_start(&config, user.as_ref(), &binaries).await?;
         let mut private = Self { server, config, target };
-        let deadline = Instant::now() + Duration::from_millis(private.config.start_timeout_ms);
+        let mut monitor = ServerMonitor::new(&private.config.data_dir);
+        let mut wait = Wait::unless_stalled(Duration::from_millis(private.config.start_timeout_ms));
         loop {
             let why = tokio::select! {
                 reason = private.server.exited(&private.config.log_file) => {
@@ -241,10 +274,11 @@ impl PrivateServer {
                     Probe::Rejected(why) => return Err(LoginRejected(why).into()),
                 }
             };
-            if Instant::now() > deadline {
+            if let Err(expired) = wait.check(&monitor.observe(), &mut report) {
                 let log = private.config.log_file.display().to_string();
                 private.stop().await;
-                bail!("the server on the copy did not become ready ({why}); see {log}");
+                return Err(anyhow::Error::new(expired).context(format!(
+"the server on the copy did not become ready ({why}); see {log} and postgres.start_timeout_ms")));
             }
             tokio::time::sleep(POLL).await;
         }

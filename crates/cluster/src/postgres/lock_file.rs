@@ -26,6 +26,8 @@ pub(super) struct LockFile {
     pub(super) socket_dir: PathBuf,
     /// Whether the server accepts TCP connections. Only `postmaster.pid` records this.
     pub(super) uses_tcp: bool,
+    /// Whether the server is shutting down. Only `postmaster.pid` records this.
+    pub(super) is_stopping: bool,
 }
 
 impl LockFile {
@@ -47,6 +49,7 @@ impl LockFile {
             port: line(3).parse().ok(),
             socket_dir: line(4).into(),
             uses_tcp: !line(5).is_empty(),
+            is_stopping: line(7) == "stopping",
         })
     }
 
@@ -56,6 +59,11 @@ impl LockFile {
         // The working directory of a server is its data directory.
         let is_here = process.working_dir()? == data_dir.canonicalize().ok()?;
         (is_here && is_postgres(process)).then_some(process)
+    }
+
+    /// Like [`Self::postmaster`], but also if this user may not inspect the process. It must not be sent signals.
+    pub(super) fn probable_postmaster(&self, data_dir: &Path) -> Option<Process> {
+        Process::find(self.pid.try_into().ok()?).filter(|_| !self.names_unrelated_process(data_dir))
     }
 
     /// Whether the PID is in use, but certainly not by a server on `data_dir`.

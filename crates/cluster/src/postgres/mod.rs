@@ -10,6 +10,7 @@ mod attached;
 mod binaries;
 mod bootstrap;
 pub mod capacity;
+pub mod config_files;
 pub mod copy;
 mod data_dir;
 mod encryption;
@@ -19,6 +20,7 @@ pub mod parameters;
 mod password;
 pub mod prepared;
 mod probe;
+pub mod progress;
 pub mod schema_changes;
 mod server;
 pub mod settings;
@@ -46,7 +48,7 @@ pub use data_dir::major_of;
 pub use os_user::OsUser;
 pub use password::{has_default_password, verifier};
 pub use probe::ServerInfo;
-pub use server::{is_running, stop_leftover};
+pub use server::{is_running, stop_leftover, stop_reporting};
 pub use task::Task;
 
 use crate::component::Component;
@@ -130,9 +132,9 @@ pub struct Config {
     pub probe_timeout_ms: u64,
     /// How many probes in a row may fail before the server counts as down.
     pub probe_failures_max: u32,
-    /// How long a start, recovery included, may take, in milliseconds (managed).
+    /// When a starting server is reported as down, and how long the recovery of a copy may stall, in milliseconds.
     pub start_timeout_ms: u64,
-    /// How long a fast shutdown may take before an immediate one, in milliseconds (managed).
+    /// How long a fast shutdown may stall before an immediate one, in milliseconds (managed).
     pub stop_timeout_ms: u64,
     /// The first wait before another start, in milliseconds; it doubles.
     pub retry_min_ms: u64,

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -11,9 +11,11 @@ use rustix::process::Signal;
 use tokio::process::Child;
 
 use super::lock_file::{self, LockFile};
+use super::progress::ServerMonitor;
 use super::{Binaries, Config, OsUser, data_dir};
 use crate::os::process::Process;
 use crate::runtime::tick;
+use crate::runtime::wait::{Timeout, Wait};
 
 /// How long an immediate shutdown may take before the process is killed.
 const IMMEDIATE: Duration = Duration::from_secs(5);
@@ -30,6 +32,7 @@ pub(super) struct Server {
     child: Option<Child>,
     /// Where the log ended when it was started.
     log_from: u64,
+    data_dir: PathBuf,
 }
 
 /// Detects a server that a signal has stopped. Probes take far longer, as an unresponsive server may just be busy.
@@ -76,7 +79,8 @@ impl Server {
         let log_from = config.log_file.metadata().map_or(0, |metadata| metadata.len());
         let stop_timeout = Duration::from_millis(config.stop_timeout_ms);
         if let Some((process, lock)) = running(&config.data_dir) {
-            let mut server = Self { process, child: None, log_from };
+            let mut server =
+                Self { process, child: None, log_from, data_dir: config.data_dir.clone() };
             // An interrupted operation may have left a private server, which has no TCP socket.
             if lock.port == Some(config.port)
                 && lock.socket_dir == config.socket_dir
@@ -95,7 +99,9 @@ impl Server {
         }
         if let Some(process) = running_on_copy(config) {
             tracing::info!(pid = process.pid(), "stopping the server of an interrupted operation");
-            Self { process, child: None, log_from }.stop(stop_timeout).await;
+            Self { process, child: None, log_from, data_dir: config.data_dir.clone() }
+                .stop(stop_timeout)
+                .await;
         }
         lock_file::release_stale(config).await?;
         let log = OpenOptions::new()
@@ -111,7 +117,7 @@ impl Server {
             tokio::process::Command::from(command).spawn().context("could not run postgres")?;
         let process = child.id().and_then(Process::find).context("postgres exited immediately")?;
         tracing::info!(pid = process.pid(), "started the server");
-        Ok(Self { process, child: Some(child), log_from })
+        Ok(Self { process, child: Some(child), log_from, data_dir: config.data_dir.clone() })
     }
 
     /// Tells from now on whether a signal has stopped it.
@@ -148,8 +154,9 @@ impl Server {
         }
     }
 
-    /// Stops it: fast, then immediately, then by force.
+    /// Performs a fast shutdown. If that stalls for `timeout`, an immediate shutdown and SIGKILL follow.
     pub(super) async fn stop(&mut self, timeout: Duration) {
+        let mut monitor = ServerMonitor::new(&self.data_dir);
         for (signal, wait) in shutdown_steps(timeout) {
             self.process.signal(signal);
             let gone = async {
@@ -159,16 +166,15 @@ impl Server {
                     None => self.process.gone().await,
                 }
             };
-            if tokio::time::timeout(wait, gone).await.is_ok() {
-                return;
-            }
-            tracing::warn!(pid = self.process.pid(), "the server did not stop within {wait:?}");
+            let waited = Wait::new(wait).run(gone, || monitor.observe(), log_progress).await;
+            let Err(expired) = waited else { return };
+            tracing::warn!(pid = self.process.pid(), "the server did not stop: {expired}");
         }
     }
 
     /// Like [`Server::stop`], but blocks. Returns immediately if the server has already exited.
     pub(super) fn stop_blocking(&mut self, timeout: Duration) {
-        if !shut_down(self.process, timeout) {
+        if !shut_down(self.process, &self.data_dir, timeout, log_progress) {
             tracing::warn!(pid = self.process.pid(), "could not stop the server");
         }
         if let Some(child) = &mut self.child {
@@ -179,15 +185,26 @@ impl Server {
 }
 
 /// The signals that stop a server, and how long to wait after each.
-fn shutdown_steps(timeout: Duration) -> [(Signal, Duration); 3] {
-    [(Signal::INT, timeout), (Signal::QUIT, IMMEDIATE), (Signal::KILL, IMMEDIATE)]
+fn shutdown_steps(timeout: Duration) -> [(Signal, Timeout); 3] {
+    let brief = Timeout::Total(IMMEDIATE);
+    [(Signal::INT, Timeout::Stall(timeout)), (Signal::QUIT, brief), (Signal::KILL, brief)]
+}
+
+pub(super) fn log_progress(activity: &str) {
+    tracing::info!("waiting for the server: {activity}");
 }
 
 /// Stops a postmaster, blocking. Returns whether it has exited.
-fn shut_down(process: Process, timeout: Duration) -> bool {
+fn shut_down(
+    process: Process,
+    data_dir: &Path,
+    timeout: Duration,
+    mut report: impl FnMut(&str),
+) -> bool {
+    let mut monitor = ServerMonitor::new(data_dir);
     shutdown_steps(timeout).into_iter().any(|(signal, wait)| {
         process.signal(signal);
-        process.wait_gone(wait)
+        Wait::new(wait).until(|| !process.is_alive(), || monitor.observe(), &mut report).is_ok()
     })
 }
 
@@ -196,9 +213,21 @@ fn shut_down(process: Process, timeout: Duration) -> bool {
 /// # Errors
 /// When it does not stop; the text names its pid.
 pub fn stop_leftover(data_dir: &Path, timeout: Duration) -> Result<Option<u32>> {
+    stop_reporting(data_dir, timeout, log_progress)
+}
+
+/// Like [`stop_leftover`], and reports the progress of the shutdown checkpoint.
+///
+/// # Errors
+/// The server does not stop.
+pub fn stop_reporting(
+    data_dir: &Path,
+    timeout: Duration,
+    report: impl FnMut(&str),
+) -> Result<Option<u32>> {
     let Some((process, _)) = running(data_dir) else { return Ok(None) };
     let pid = process.pid();
-    if shut_down(process, timeout) {
+    if shut_down(process, data_dir, timeout, report) {
         return Ok(Some(pid));
     }
     anyhow::bail!("could not stop the PostgreSQL server with PID {pid} on {}", data_dir.display())

@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::copy::succeeded;
+use super::progress::run_program;
 use super::{Binaries, Config, OsUser, data_dir, target};
 use crate::os::files::make_dir;
 
@@ -14,7 +16,12 @@ use crate::os::files::make_dir;
 ///
 /// # Errors
 /// What PostgreSQL's programs refuse, in their words.
-pub fn copy(old: &Config, new: &Config, commit_times: &str) -> Result<()> {
+pub fn copy(
+    old: &Config,
+    new: &Config,
+    commit_times: &str,
+    report: impl FnMut(&str),
+) -> Result<()> {
     let (user, password) = (OsUser::for_server(&old.os_user)?, target(old)?.password);
     let user = user.as_ref();
     let from = Binaries::find(old.bin_dir.as_deref(), Some(data_dir::major_of(&old.data_dir)?))?;
@@ -33,10 +40,10 @@ pub fn copy(old: &Config, new: &Config, commit_times: &str) -> Result<()> {
     ] {
         command.arg(option).arg(path);
     }
-    let output = command
-        .args(["--username", &old.agent_role])
-        .output()
-        .context("could not run pg_upgrade")?;
+    command.args(["--username", &old.agent_role]);
+    // Its servers detach from it, so an idle pg_upgrade may be waiting for work that cannot be observed.
+    let output =
+        run_program(&mut command, Duration::MAX, report).context("could not run pg_upgrade")?;
     let said = [output.stdout, output.stderr].concat();
     let said = String::from_utf8_lossy(&said);
     let failure = said.rsplit(" ok\n").next().unwrap_or_default();

@@ -3,4 +3,5 @@
 pub mod data_runtime;
 pub mod tasks;
 pub mod tick;
+pub mod wait;
 pub mod watchdog;

@@ -5,8 +5,11 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use synapsedb_core::stall::Work;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+use super::wait::Wait;
 
 /// Told to every component: when it is cancelled, the component finishes what it must and returns.
 pub type Shutdown = CancellationToken;
@@ -41,7 +44,19 @@ impl Tasks {
     ///
     /// # Errors
     /// The error of the first component that ended by itself: a component never does that when all is well.
-    pub async fn run(mut self, grace: Duration) -> Result<()> {
+    pub async fn run(self, grace: Duration) -> Result<()> {
+        self.run_observing(grace, Work::default).await
+    }
+
+    /// Like [`Tasks::run`], but the grace period restarts whenever the observed work advances.
+    ///
+    /// # Errors
+    /// As for [`Tasks::run`].
+    pub async fn run_observing(
+        mut self,
+        grace: Duration,
+        observe: impl FnMut() -> Work,
+    ) -> Result<()> {
         let first = tokio::select! {
             // Asked first: components that end because they were told to have not failed.
             biased;
@@ -53,7 +68,7 @@ impl Tasks {
             }),
         };
         self.shutdown.cancel();
-        let drained = tokio::time::timeout(grace, async {
+        let drained = async {
             while let Some(ended) = self.set.join_next().await {
                 match ended {
                     Ok((_, Ok(()))) => {}
@@ -63,8 +78,8 @@ impl Tasks {
                     Err(error) => tracing::warn!("a component panicked while stopping: {error}"),
                 }
             }
-        })
-        .await;
+        };
+        let drained = Wait::unless_stalled(grace).run(drained, observe, |_| {}).await;
         first.and(drained.context("some components did not stop within the grace period"))
     }
 }

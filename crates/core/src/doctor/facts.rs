@@ -49,6 +49,8 @@ pub struct NodeFacts {
     pub open_files_needed: Option<u64>,
     /// The free share of the file system that holds the node directory.
     pub disk_free_percent: Option<u64>,
+    /// The directories that an automatic reseed has kept.
+    pub retained_directories: Vec<String>,
     /// The keys whose changes await a restart.
     pub pending_restart: Vec<String>,
     /// The problems with the node's configuration.

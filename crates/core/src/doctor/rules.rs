@@ -70,6 +70,13 @@ pub fn examine(cluster: &ClusterFacts) -> Vec<Finding> {
         for warning in &node.warnings {
             report.add(Warning, "health", warning, "synapsedb status");
         }
+        for path in &node.retained_directories {
+            let message =
+                format!("{path} contains old data, and prevents another automatic reseed");
+            let quoted = path.replace('\'', "'\\''");
+            let command = format!("du -sh '{quoted}'  # and delete it when it is no longer needed");
+            report.add(Warning, "limits", &message, &command);
+        }
         for expression in &node.unstable_expressions {
             let command = "synapsedb verify  # and make the expression immutable, or replace it with a trigger";
             report.add(Warning, "schema", expression, command);

@@ -89,7 +89,8 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     if let Some(process) = supervisor::running(cluster) {
         stopped = true;
         process.signal(Signal::TERM);
-        if !process.wait_gone(AGENT_STOP + SERVER_STOP) {
+        let report = |text: &str| progress.set_message(&format!("Stopping {text}"));
+        if !supervisor::await_exit(cluster, process, AGENT_STOP + SERVER_STOP, report) {
             bail!("the supervisor (pid {}) did not stop; nothing else was changed", process.pid());
         }
     }
@@ -104,7 +105,8 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     for (id, process) in &left {
         stopped = true;
         progress.set_message(&format!("Stopping node {id}"));
-        if !process.wait_gone(AGENT_STOP) {
+        let report = |text: &str| progress.set_message(&format!("Stopping {text}"));
+        if !supervisor::await_exit(cluster, *process, AGENT_STOP, report) {
             process.signal(Signal::KILL);
             process.wait_gone(AGENT_STOP);
         }
@@ -112,7 +114,10 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     for node in &cluster.nodes {
         supervisor::stop_worker(&cluster.node_dir(node.id));
         let pgdata = cluster.node_dir(node.id).join("pgdata");
-        stopped |= synapsedb_cluster::postgres::stop_leftover(&pgdata, SERVER_STOP)?.is_some();
+        let report =
+            |text: &str| progress.set_message(&format!("Stopping node {}: {text}", node.id));
+        stopped |=
+            synapsedb_cluster::postgres::stop_reporting(&pgdata, SERVER_STOP, report)?.is_some();
     }
     progress.clear();
     Ok(stopped)

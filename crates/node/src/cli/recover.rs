@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use synapsedb_cluster::raft;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::ClusterState;
@@ -19,7 +20,7 @@ use super::progress::Progress;
 use super::{DataDir, api, health, output, print_line};
 
 /// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Timeout = Timeout::Stall(Duration::from_secs(120));
 
 /// The arguments of `recover`.
 #[derive(clap::Args)]

@@ -2,13 +2,15 @@
 
 use std::fs::OpenOptions;
 use std::process::{ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use sd_notify::NotifyState;
 use synapsedb_cluster::os::process::{Process, own_program};
 use synapsedb_cluster::postgres::Binaries;
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::wait::Timeout;
+use synapsedb_ops::client::wait::ClusterWait;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
 use synapsedb_ops::operations::local_restore;
 use synapsedb_ops::supervisor;
@@ -22,8 +24,8 @@ const POLL: Duration = Duration::from_millis(250);
 const ENDS_MAX: usize = 3;
 /// What `up` says, for people and for scripts, when every node has a row of every other one.
 const SUCCESS: &str = "Cluster initialization successful!";
-/// How long a cluster that is started again may take.
-const AGAIN_WITHIN: Duration = Duration::from_secs(180);
+/// How long a starting cluster may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// How many lines of its log are shown of a node that failed.
 const LOG_LINES: usize = 15;
 
@@ -38,9 +40,12 @@ pub(super) struct Arguments {
     /// Do not create the sample tables (users and orders) in a new cluster
     #[arg(long)]
     no_sample: bool,
-    /// Time to wait for the cluster to become ready, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 180)]
-    timeout: u64,
+    /// Create the sample tables even if the new cluster has attached servers
+    #[arg(long, conflicts_with = "no_sample")]
+    sample: bool,
+    /// Time to wait for the cluster to become ready, in seconds [default: 180 seconds without progress]
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<u64>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
@@ -50,10 +55,10 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Binaries::find(arguments.options.bin_dir.as_deref(), None)?;
     }
     let (cluster, made) = arguments.options.find_or_create()?;
-    if arguments.no_sample {
+    if arguments.no_sample || !arguments.sample && sample::has_attached_server(&cluster) {
         sample::leave_out(&cluster)?;
     }
-    let timeout = Duration::from_secs(arguments.timeout);
+    let timeout = Timeout::explicit_or(arguments.timeout, STALL_TIMEOUT);
     for id in cluster.nodes.iter().filter(|node| cluster.is_lost(node)).map(|node| node.id) {
         super::eprint_line(format_args!(
             "Node {id} cannot start: {} is missing or incomplete. Mount it, or replace the node with `synapsedb node \
@@ -97,8 +102,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Waits for a restored cluster, and starts it first if `must_start`.
 pub(super) fn again(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
+    if sample::has_attached_server(cluster) {
+        sample::leave_out(cluster)?;
+    }
     let process = must_start.then(|| detach(cluster)).transpose()?;
-    let ended = wait_with(cluster, AGAIN_WITHIN, &Shutdown::new(), process);
+    let ended = wait_with(cluster, Timeout::Stall(STALL_TIMEOUT), &Shutdown::new(), process);
     Ok(report(cluster, ended, "The cluster is running again."))
 }
 
@@ -142,7 +150,7 @@ async fn notify_systemd(cluster: Cluster, stop: Shutdown) {
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
 }
 
-fn foreground(cluster: &Cluster, timeout: Duration) -> Result<ExitCode> {
+fn foreground(cluster: &Cluster, timeout: Timeout) -> Result<ExitCode> {
     super::log_to_stderr("warn");
     let stop = Shutdown::new();
     super::runtime()?.block_on(async {
@@ -234,18 +242,18 @@ struct StartupFailure {
     node: Option<u16>,
 }
 
-fn wait_ready(cluster: &Cluster, timeout: Duration, stop: &Shutdown) -> Result<(), StartupFailure> {
+fn wait_ready(cluster: &Cluster, timeout: Timeout, stop: &Shutdown) -> Result<(), StartupFailure> {
     wait_with(cluster, timeout, stop, None)
 }
 
 /// Waits until every node says that it is ready, which it does when the probe row of every other node has arrived.
 fn wait_with(
     cluster: &Cluster,
-    timeout: Duration,
+    timeout: Timeout,
     stop: &Shutdown,
     supervisor: Option<Process>,
 ) -> Result<(), StartupFailure> {
-    let deadline = Instant::now() + timeout;
+    let mut wait = ClusterWait::new(cluster, timeout);
     let mut progress = Progress::start("Waiting for the agents");
     // Those of other machines may be down: a machine that starts does not wait for them.
     let here = cluster.here();
@@ -276,15 +284,17 @@ fn wait_with(
             return made
                 .map_err(|error| StartupFailure { reason: format!("{error:#}"), node: None });
         };
-        progress.set_message(&format!("Waiting for node {node}: {why}"));
+        progress.set_message(&wait.describe(&format!("Waiting for node {node}: {why}")));
         let failed = |reason: String| StartupFailure { reason, node: Some(node) };
         if stop.is_cancelled() {
             progress.clear();
             return Err(StartupFailure { reason: "interrupted".to_owned(), node: None });
         }
-        if Instant::now() > deadline {
+        if let Err(expired) = wait.check() {
             progress.clear();
-            return Err(failed(format!("node {node} is not ready after {timeout:?}: {why}")));
+            return Err(failed(
+                wait.describe(&format!("node {node} is not ready: {why} ({expired})")),
+            ));
         }
         if supervisor.is_some_and(|process| !process.is_alive()) {
             progress.clear();

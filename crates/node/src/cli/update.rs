@@ -41,15 +41,15 @@ pub(super) struct Arguments {
     /// Restart only this node
     #[arg(long, value_name = "N")]
     node: Option<u16>,
-    /// Time to wait for each node to become healthy, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
-    timeout: u32,
+    /// Time to wait for each node to become healthy, in seconds [default: 300 seconds without progress]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    timeout: Option<u32>,
 }
 
 pub(super) fn run(Command::Run(arguments): &Command) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let Arguments { node, only_postgres, external, timeout, .. } = *arguments;
-    let body = UpdateBody { node, only_postgres, external, timeout_s: Some(timeout) };
+    let body = UpdateBody { node, only_postgres, external, timeout_s: timeout };
     // docker/update.sh looks for the words "cannot run jobs".
     ensure!(
         !arguments.detach || launch::can_run_jobs(&cluster),

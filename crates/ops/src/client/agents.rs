@@ -8,11 +8,13 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::{Value, json};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::raft::api::ChangeBody;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Maintenance, MemberStatus};
 
 use super::progress::{Progress, waiting};
+use super::wait::ClusterWait;
 use super::{api, health};
 use crate::layout::{self, Cluster, Node};
 
@@ -135,20 +137,20 @@ impl<'a> Agents<'a> {
         }
     }
 
-    /// Polls `check` until it succeeds.
+    /// Polls `check` until it succeeds, and reports the work of the nodes meanwhile.
     pub fn wait(
         &self,
         progress: &mut dyn Progress,
         what: &str,
-        timeout: Duration,
+        timeout: impl Into<Timeout>,
         mut check: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        let started = Instant::now();
+        let (started, mut wait) = (Instant::now(), ClusterWait::new(self.cluster, timeout.into()));
         loop {
             let Err(why) = check(self) else { return Ok(()) };
-            progress.report(&waiting(what, &why, started));
-            if started.elapsed() > timeout {
-                bail!("{what}: {why:#} (timed out after {timeout:?})");
+            progress.report(&wait.describe(&waiting(what, &why, started)));
+            if let Err(expired) = wait.check() {
+                bail!(wait.describe(&format!("{what}: {why:#} ({expired})")));
             }
             std::thread::sleep(POLL);
         }
@@ -270,17 +272,19 @@ impl<'a> Agents<'a> {
     }
 
     /// Waits until everything that the server of a node committed before `lsn` is in its spool.
-    pub fn await_spooled(&self, node: NodeId, lsn: Lsn, timeout: Duration) -> Result<()> {
-        let deadline = Instant::now() + timeout;
-        while self.published(node).is_none_or(|read| read < lsn)
-            || self.catch_up_databases(node, node).is_err()
-        {
-            if Instant::now() > deadline {
-                bail!("node {node} did not decode its WAL up to {lsn} within {timeout:?}");
+    pub fn await_spooled(
+        &self,
+        node: NodeId,
+        lsn: Lsn,
+        timeout: Timeout,
+        progress: &mut dyn Progress,
+    ) -> Result<()> {
+        self.wait(progress, "Copying the spools", timeout, |agents| {
+            if agents.published(node).is_none_or(|read| read < lsn) {
+                bail!("node {node} has not decoded its WAL up to {lsn}");
             }
-            std::thread::sleep(POLL);
-        }
-        Ok(())
+            agents.catch_up_databases(node, node).map(drop)
+        })
     }
 
     /// The node whose server is copied: the one that was asked for, else the first that is ready. One that is not

@@ -83,6 +83,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
     let (status, durability) = (status?, &config.replication.durability);
     let disk =
         agent.blocking(|agent| Ok(rustix::fs::statvfs(&agent.running().node.data_dir)?)).await.ok();
+    let retained = agent.blocking(|agent| Ok(crate::retained::existing(&agent.running()))).await;
     Ok(NodeFacts {
         development: config.node.development,
         tls_required: config.tls.required,
@@ -95,6 +96,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
         open_files_needed: Some(config.router.open_files_needed() as u64),
         disk_free_percent: disk
             .and_then(|disk| disk.f_bavail.saturating_mul(100).checked_div(disk.f_blocks)),
+        retained_directories: retained.unwrap_or_default(),
         pending_restart: status
             .pending_restart
             .iter()

@@ -20,7 +20,7 @@ use utoipa::{OpenApi, ToSchema};
 use super::agent::{Agent, blocking};
 use super::report::{self, NodeReport};
 use super::request::{self, Operation};
-use super::task::{RESEED_TIMEOUT_S, Reseed, Scope};
+use super::task::{Reseed, Scope};
 use super::{local, process, schedule};
 
 const UPDATE_TIMEOUT_S: u32 = 300;
@@ -37,7 +37,7 @@ pub struct UpdateBody {
     /// Drains each node, and waits until the operator has restarted its agent and its server.
     #[serde(default)]
     pub external: bool,
-    /// The time to wait for each node, in seconds. The default is 300.
+    /// The time to wait for each node, in seconds. The default is 300 seconds without progress.
     pub timeout_s: Option<u32>,
 }
 
@@ -49,7 +49,7 @@ pub struct ReseedBody {
     pub node: u16,
     /// The node to copy. The default is the first ready node.
     pub source: Option<u16>,
-    /// The timeout of each wait for a node, in seconds. The default is 600.
+    /// The timeout of each wait for a node, in seconds. The default is 600 seconds without progress.
     pub timeout_s: Option<u32>,
 }
 
@@ -176,6 +176,7 @@ async fn update(State(agent): State<Arc<Agent>>, Options(body): Options<UpdateBo
             nodes: nodes.await?,
             scope: body.scope()?,
             timeout_s: body.timeout_s(),
+            is_stall_timeout: body.timeout_s.is_none(),
         })
     };
     start(&agent, operation.await).await
@@ -187,8 +188,7 @@ async fn update(State(agent): State<Arc<Agent>>, Options(body): Options<UpdateBo
     (status = 409, description = "The node is unknown, or another operation is in progress", body = ErrorBody)
 ))]
 async fn reseed(State(agent): State<Arc<Agent>>, Options(body): Options<ReseedBody>) -> Response {
-    let timeout_s = body.timeout_s.unwrap_or(RESEED_TIMEOUT_S).into();
-    let options = Reseed { source: body.source, store: None, timeout_s, automatic: None };
+    let options = Reseed { source: body.source, ..Reseed::new(body.timeout_s.map(u64::from)) };
     let node = agent.layout().and_then(|layout| Ok(layout.node(body.node)?.id));
     start(&agent, node.map(|node| Operation::Reseed { node, options })).await
 }

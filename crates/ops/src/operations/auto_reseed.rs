@@ -13,7 +13,7 @@ use time::OffsetDateTime;
 use super::agent::{Agent, blocking};
 use super::request::{self, Operation};
 use super::reseed;
-use super::task::{Clearance, RESEED_TIMEOUT_S, Reseed};
+use super::task::{Clearance, Reseed};
 use crate::config::AgentConfig;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -54,8 +54,7 @@ async fn submit_if_needed(agent: &Agent, databases: &databases::Handle) -> Resul
     blocking(move || reseed::check_automatic(&AgentConfig::of_node(&dir)?, &layout, &state, node))
         .await?;
     let automatic = Some(Clearance { incarnation, held: databases.check_replaceable().await? });
-    let options =
-        Reseed { source: None, store: None, timeout_s: RESEED_TIMEOUT_S.into(), automatic };
+    let options = Reseed { automatic, ..Reseed::new(None) };
     let job = agent.submit(&Operation::Reseed { node, options }).await?;
     tracing::info!(job, "reseeding this node automatically, because it contains orphaned DDL");
     Ok(())

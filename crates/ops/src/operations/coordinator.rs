@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::future::join_all;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_jobs::{Assignment, StepError};
 
@@ -17,6 +18,7 @@ use super::restart::RECOVERY_TIMEOUT;
 use super::task::{Dispatch, Task};
 use crate::client::agents::Agents;
 use crate::client::progress::waiting;
+use crate::client::wait::ClusterWait;
 use crate::client::{api, health};
 use crate::layout::Cluster;
 use crate::restore::multi_host::Restore;
@@ -26,7 +28,7 @@ use crate::restore::target;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a node may not report on a task that does not stop its agent.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long the restored nodes may take to become ready.
+/// How long the restored nodes may be unready without making progress.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size limit of a restore's summary, which is part of a checkpoint.
 const SUMMARY_BYTES_MAX: usize = 1_500;
@@ -42,10 +44,10 @@ pub(super) async fn run(agent: Arc<Agent>, step: Assignment) -> Result<String, S
     let (operation, index) = (step.parameters()?, step.attempt().step);
     let coordinator = Coordinator { agent, step, layout };
     let (node, task, silence_max) = match operation {
-        Operation::Update { nodes, scope, timeout_s } => {
+        Operation::Update { nodes, scope, timeout_s, is_stall_timeout } => {
             // A new agent that does not start is silent until the previous one is back.
             let silence_max = Duration::from_secs(timeout_s) + 2 * RECOVERY_TIMEOUT;
-            (nodes[index], Task::Restart { scope, timeout_s }, silence_max)
+            (nodes[index], Task::Restart { scope, timeout_s, is_stall_timeout }, silence_max)
         }
         Operation::Reseed { node, options } => {
             let silence_max = Duration::from_secs(options.timeout_s).max(SILENCE_MAX);
@@ -195,6 +197,7 @@ impl Coordinator {
 
     async fn finish_restore(&self, nodes: &[NodeId], summary: String) -> Result<String, StepError> {
         let started = Instant::now();
+        let mut wait = ClusterWait::new(&self.layout, Timeout::Stall(START_TIMEOUT));
         for id in nodes {
             let node = self.layout.node(id.get())?;
             let check = || {
@@ -202,7 +205,9 @@ impl Coordinator {
                 blocking(move || health::ready(&node))
             };
             while let Err(reason) = check().await {
-                if self.step.must_stop() || started.elapsed() > START_TIMEOUT {
+                let checked;
+                (checked, wait) = blocking(move || Ok((wait.check(), wait))).await?;
+                if self.step.must_stop() || checked.is_err() {
                     return Err(StepError::Failed(format!(
                         "{summary}But node {id} is not ready: {reason:#}"
                     )));
@@ -210,7 +215,7 @@ impl Coordinator {
                 self.step.report(
                     0,
                     0,
-                    waiting(&format!("Waiting for node {id}"), &reason, started),
+                    wait.describe(&waiting(&format!("Waiting for node {id}"), &reason, started)),
                 );
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -51,7 +51,11 @@ pub fn update(
     };
     let (dispatcher, all, mut lines) = (Dispatcher::new(cluster)?, nodes.len(), Vec::new());
     for node in local::restart_order(cluster, nodes) {
-        let task = Task::Restart { scope: scope.clone(), timeout_s: body.timeout_s() };
+        let task = Task::Restart {
+            scope: scope.clone(),
+            timeout_s: body.timeout_s(),
+            is_stall_timeout: body.timeout_s.is_none(),
+        };
         let restarted = dispatcher.run_on(node, task, progress);
         lines.push(
             restarted.with_context(|| {
@@ -85,7 +89,8 @@ pub fn reseed(
     let is_local =
         options.store.is_some() || !elsewhere(cluster).contains(&node) && !health::runs(node);
     if let Some(agent) = coordinator(cluster).filter(|_| !is_local) {
-        let timeout_s = Some(options.timeout_s.try_into().unwrap_or(u32::MAX));
+        let timeout_s =
+            (!options.is_stall_timeout).then(|| options.timeout_s.try_into().unwrap_or(u32::MAX));
         return submit(
             agent,
             "/operations/reseed",

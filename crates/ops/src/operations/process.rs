@@ -4,13 +4,13 @@ use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::pid_file::{self, PidFile};
 use synapsedb_cluster::os::process::Process;
+use synapsedb_cluster::runtime::wait::Wait;
 use synapsedb_cluster::runtime::watchdog::EXCHANGED;
 
 use super::task::{Dispatch, Record};
@@ -21,7 +21,6 @@ use crate::supervisor::{self, AGENT_STOP, WORKER_PID_FILE};
 pub(super) const LOG_FILE: &str = "task.log";
 /// In a node's directory: the PID of an agent that must start itself again when it has stopped.
 const RESTART_FILE: &str = "agent.restart";
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether this agent, which is stopping, must start itself again.
 pub fn is_restart_requested(node_dir: &Path) -> bool {
@@ -57,14 +56,18 @@ pub(super) fn resume(node_dir: &Path) -> Result<Option<Record>> {
 }
 
 /// Stops the agent, and returns the lock that keeps the next agent from running.
-pub(super) fn hold_agent(cluster: &Cluster, node: &Node) -> Result<PidFile> {
+pub(super) fn hold_agent(
+    cluster: &Cluster,
+    node: &Node,
+    report: impl FnMut(&str),
+) -> Result<PidFile> {
     let marker = supervisor::running(cluster).is_none().then_some(RESTART_FILE);
-    lock_out(cluster, node, marker)
+    lock_out(cluster, node, marker, report)
 }
 
 /// Stops the agent and its server, and returns the lock that keeps the supervisor from restarting them.
 pub fn stop_agent(cluster: &Cluster, node: &Node) -> Result<PidFile> {
-    let lock = lock_out(cluster, node, None)?;
+    let lock = lock_out(cluster, node, None, |_| {})?;
     synapsedb_cluster::postgres::stop_leftover(
         &cluster.node_dir(node.id).join("pgdata"),
         supervisor::SERVER_STOP,
@@ -76,13 +79,18 @@ pub fn stop_agent(cluster: &Cluster, node: &Node) -> Result<PidFile> {
 pub(super) fn replace_agent(cluster: &Cluster, node: &Node) -> Result<()> {
     let Some(agent) = supervisor::running_agent(cluster, node) else { return Ok(()) };
     let marker = if supervisor::running(cluster).is_some() { EXCHANGED } else { RESTART_FILE };
-    terminate(cluster, node, agent, Some(marker))
+    terminate(cluster, node, agent, Some(marker), |_| {})
 }
 
-fn lock_out(cluster: &Cluster, node: &Node, marker: Option<&str>) -> Result<PidFile> {
+fn lock_out(
+    cluster: &Cluster,
+    node: &Node,
+    marker: Option<&str>,
+    mut report: impl FnMut(&str),
+) -> Result<PidFile> {
     loop {
         if let Some(agent) = supervisor::running_agent(cluster, node) {
-            terminate(cluster, node, agent, marker)?;
+            terminate(cluster, node, agent, marker, &mut report)?;
         }
         match PidFile::acquire(&cluster.node_dir(node.id).join("agent.pid")) {
             // The supervisor has restarted the agent in the meantime.
@@ -92,7 +100,13 @@ fn lock_out(cluster: &Cluster, node: &Node, marker: Option<&str>) -> Result<PidF
     }
 }
 
-fn terminate(cluster: &Cluster, node: &Node, agent: Process, marker: Option<&str>) -> Result<()> {
+fn terminate(
+    cluster: &Cluster,
+    node: &Node,
+    agent: Process,
+    marker: Option<&str>,
+    report: impl FnMut(&str),
+) -> Result<()> {
     let path = marker.map(|name| cluster.node_dir(node.id).join(name));
     if let Some(path) = &path {
         std::fs::write(path, agent.pid().to_string())
@@ -106,16 +120,12 @@ fn terminate(cluster: &Cluster, node: &Node, agent: Process, marker: Option<&str
         Some(_) => supervisor::running_agent(cluster, node) == Some(agent),
         None => agent.is_alive(),
     };
-    let deadline = Instant::now() + AGENT_STOP;
-    while is_running() {
-        ensure!(
-            Instant::now() < deadline,
-            "the agent of node {} (PID {}) did not stop",
-            node.id,
-            agent.pid()
-        );
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let mut monitor = supervisor::server_monitor(&cluster.node_dir(node.id));
+    Wait::unless_stalled(AGENT_STOP)
+        .until(|| !is_running(), || monitor.observe(), report)
+        .with_context(|| {
+            format!("the agent of node {} (PID {}) did not stop", node.id, agent.pid())
+        })?;
     path.as_deref().map_or(Ok(()), remove)
 }
 

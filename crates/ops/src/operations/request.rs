@@ -22,6 +22,8 @@ pub(super) enum Operation {
         nodes: Vec<NodeId>,
         scope: Scope,
         timeout_s: u64,
+        #[serde(default)]
+        is_stall_timeout: bool,
     },
     Reseed {
         node: NodeId,
@@ -47,8 +49,12 @@ impl Operation {
     /// Whether a job does the same. The order of an update's nodes depends on their state, and is ignored.
     pub(super) fn is_run_by(&self, job: &Job) -> bool {
         let normalized = |mut operation: Self| {
-            if let Self::Update { nodes, .. } = &mut operation {
+            // The job of an earlier release has no stall timeout.
+            if let Self::Update { nodes, is_stall_timeout, .. } = &mut operation {
                 nodes.sort();
+                *is_stall_timeout = false;
+            } else if let Self::Reseed { options, .. } = &mut operation {
+                options.is_stall_timeout = false;
             }
             operation.definition()
         };

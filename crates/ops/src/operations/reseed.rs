@@ -38,8 +38,7 @@ struct Outage<'a> {
 }
 
 pub(super) fn run(local: &LocalNode, journal: &mut Journal, options: &Reseed) -> Result<String> {
-    let (cluster, node, timeout) =
-        (&local.cluster, &local.node, Duration::from_secs(options.timeout_s));
+    let (cluster, node, timeout) = (&local.cluster, &local.node, options.timeout());
     let has_agent = journal.record.dispatch.job.is_some()
         || supervisor::running(cluster).or(supervisor::running_agent(cluster, node)).is_some();
     let server = local.config.server_control();
@@ -89,7 +88,7 @@ fn replace_automatically(
 ) -> Result<String> {
     let (config, agents) = (&local.config, Agents::new(&local.cluster));
     let mut outage = Outage { voter: None, stopped: Some(StoppedNode::new(local, journal)?) };
-    config.server_control().stop()?;
+    config.server_control().stop(|text| journal.report(text))?;
     outage.voter = Some(voter::start(config.clone())?);
     if !journal.record.saved.is_replaceable {
         journal.report("Checking that no data would be lost");
@@ -142,7 +141,7 @@ fn replace_data<'a>(
     outage: &mut Outage<'a>,
 ) -> Result<String> {
     let (cluster, node, id) = (&local.cluster, &local.node, local.node.id);
-    let (agents, timeout) = (Agents::new(cluster), Duration::from_secs(options.timeout_s));
+    let (agents, timeout) = (Agents::new(cluster), options.timeout());
     // The vote of a stopped node may be the one that is missing.
     if outage.stopped.is_none()
         && agents.state_now().is_none()
@@ -166,7 +165,7 @@ fn replace_data<'a>(
         outage.stopped = Some(StoppedNode::new(local, journal)?);
     }
     if local.config.postgres.mode == Mode::Managed {
-        local.config.server_control().stop()?;
+        local.config.server_control().stop(|text| journal.report(text))?;
     }
     if outage.voter.is_none() && agents.few_without(id, &state) {
         outage.voter = Some(stand_in(local, journal)?);

@@ -11,6 +11,7 @@ use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::process::own_program;
 use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_cluster::raft::api::ChangeBody;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::state::{Level, Maintenance};
 use synapsedb_replication::upgrade::{UnpublishedCommits, block_global_commits};
 
@@ -28,7 +29,7 @@ use crate::upgrade;
 
 /// In a node's directory during its update: the binary of its previous agent.
 const PREVIOUS: &str = "synapsedb.previous";
-/// How long the other nodes may take to be ready, and a node to return with its previous binaries.
+/// How long the other nodes may take to be ready, and a node to return with its previous binaries, without progress.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// An agent is not replaced while a client's transaction is this old, because the handover might terminate it.
 const LONG_TRANSACTION_MS: u64 = 3_000;
@@ -39,7 +40,7 @@ struct Restart<'a> {
     local: &'a LocalNode,
     node: &'a Node,
     agents: Agents<'a>,
-    timeout: Duration,
+    timeout: Timeout,
     journal: &'a mut Journal,
 }
 
@@ -47,7 +48,7 @@ pub(super) fn run(
     local: &LocalNode,
     journal: &mut Journal,
     scope: &Scope,
-    timeout: Duration,
+    timeout: Timeout,
 ) -> Result<String> {
     let (node, agents) = (&local.node, Agents::new(&local.cluster));
     let rollback =
@@ -134,7 +135,7 @@ impl Restart<'_> {
         let is_primary =
             self.agents.state_now().is_some_and(|state| state.primary == Some(node.id));
         for other in cluster.nodes.iter().filter(|other| other.id != node.id) {
-            self.wait_healthy(other, RECOVERY_TIMEOUT.min(self.timeout))
+            self.wait_healthy(other, self.timeout.at_most(RECOVERY_TIMEOUT))
                 .context("cannot stop a node while another node is unhealthy")?;
         }
         if health::serves(node) || is_primary && health::runs(node) {
@@ -163,7 +164,7 @@ impl Restart<'_> {
             return Ok(());
         }
         self.journal.update(|record| record.saved.is_drained = true)?;
-        self.agents.wait(self.journal, &what, self.timeout, |agents| {
+        self.agents.wait(self.journal, &what, self.timeout.duration(), |agents| {
             let open = agents.set_maintenance(id, Some(Maintenance::Drained))?;
             ensure!(open == 0, "{open} transactions are still open");
             Ok(())
@@ -174,7 +175,7 @@ impl Restart<'_> {
         let (local, cluster, node) = (self.local, &self.local.cluster, self.node);
         let what = format!("Restarting the agent of node {}", node.id);
         self.journal.report(&what);
-        self.agents.wait(self.journal, &what, self.timeout, |_| {
+        self.agents.wait(self.journal, &what, self.timeout.duration(), |_| {
             let status = api::get(node, "/status", &[]).unwrap_or_default();
             let oldest_ms =
                 status["components"]["router"]["status"]["oldest_transaction_ms"].as_u64();
@@ -209,7 +210,7 @@ impl Restart<'_> {
             Err(error) if can_revert => {
                 std::fs::rename(&previous, &fallback)?;
                 replace_agent(cluster, node)?;
-                self.wait_healthy(node, RECOVERY_TIMEOUT)
+                self.wait_healthy(node, Timeout::Stall(RECOVERY_TIMEOUT))
                     .context("the previous agent did not become healthy either")?;
                 bail!("{error:#}. The node runs its previous agent again until the next update")
             }
@@ -222,7 +223,7 @@ impl Restart<'_> {
         let (before, what) =
             (server_start(node).ok(), format!("Restarting the server of node {}", node.id));
         self.journal.report(&what);
-        server.stop()?;
+        server.stop(|text| self.journal.report(text))?;
         server.start()?;
         self.agents.wait(self.journal, &what, self.timeout, |_| {
             (Some(server_start(node)?) != before).then_some(()).context("it has not started")
@@ -273,22 +274,23 @@ impl Restart<'_> {
         {
             let server = postgres::target(&config.postgres)?;
             let what = format!("Waiting for the prepared transactions of node {}", node.id);
-            self.agents.wait(self.journal, &what, self.timeout, |_| {
+            self.agents.wait(self.journal, &what, self.timeout.duration(), |_| {
                 block = Some(local.runtime.block_on(block_global_commits(&server))?);
                 Ok(())
             })?;
         }
         let stopped = StoppedNode::new(local, self.journal)?;
-        config.server_control().stop()?;
+        config.server_control().stop(|text| self.journal.report(text))?;
         drop(block);
         if major < binaries.major {
             let (id, new) = (node.id, binaries.major);
-            self.journal.report(&format!(
-                "Upgrading the data of node {id} from PostgreSQL {major} to {new}"
-            ));
-            if let Err(error) = local.runtime.block_on(upgrade::run(config, &binaries)) {
+            let what = format!("Upgrading the data of node {id} from PostgreSQL {major} to {new}");
+            self.journal.report(&what);
+            let report = |text: &str| self.journal.report(&format!("{what}: {text}"));
+            let upgraded = local.runtime.block_on(upgrade::run(config, &binaries, report));
+            if let Err(error) = upgraded {
                 stopped.release(self.journal)?;
-                self.wait_healthy(node, RECOVERY_TIMEOUT)
+                self.wait_healthy(node, Timeout::Stall(RECOVERY_TIMEOUT))
                     .with_context(|| format!("{error:#}. Run the update again"))?;
                 return Err(error.context(format!("the node still runs PostgreSQL {major}")));
             }
@@ -301,7 +303,7 @@ impl Restart<'_> {
     }
 
     /// Waits until a node is ready and has caught up.
-    fn wait_healthy(&mut self, node: &Node, timeout: Duration) -> Result<()> {
+    fn wait_healthy(&mut self, node: &Node, timeout: Timeout) -> Result<()> {
         let what = format!("Waiting for node {}", node.id);
         let healthy = self.agents.wait(self.journal, &what, timeout, |_| health::ready(node));
         healthy.map_err(|error| anyhow!("{error:#} (synapsedb logs {})", node.id))

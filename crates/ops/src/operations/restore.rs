@@ -90,10 +90,7 @@ async fn staged(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) 
     journal.report("Fetching the backup");
     let members =
         order.nodes.iter().map(|node| (node.id, order.restore.incarnation_of(node.id))).collect();
-    let short = node::prepare(&plan, config, &workspace, &identity, &members, |done, all| {
-        journal.report(&crate::restore::fetch_progress(done, all));
-    })
-    .await?;
+    let short = node::prepare(&plan, config, &workspace, &identity, &members, journal).await?;
     let warning = |sequence| {
         format!(
             "Sequence {sequence} has too few values to assign a range to each node; nextval() might return \
@@ -110,7 +107,7 @@ fn replace_data(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) 
     let (config, id, server) = (&local.config, local.node.id, local.config.server_control());
     if journal.record.saved.installed.is_none() {
         local.runtime.block_on(server.check_replacement())?;
-        server.stop()?;
+        server.stop(|text| journal.report(text))?;
         let Staged { identity, warnings } =
             local.runtime.block_on(staged(local, journal, order))?;
         journal.report("Replacing the data");

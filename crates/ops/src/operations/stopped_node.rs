@@ -21,17 +21,27 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct StoppedNode<'a> {
     local: &'a LocalNode,
     http: Option<(Shutdown, JoinHandle<Result<()>>)>,
-    _lock: PidFile,
+    _lock: Option<PidFile>,
 }
 
 impl<'a> StoppedNode<'a> {
     pub(super) fn new(local: &'a LocalNode, journal: &mut Journal) -> Result<Self> {
         journal.update(|record| record.blocks_agent = true)?;
-        journal.report(&format!("Stopping node {}", local.node.id));
-        let lock = process::hold_agent(&local.cluster, &local.node)?;
-        let http =
-            serve(local).inspect_err(|error| tracing::warn!("could not serve HTTP: {error:#}"));
-        Ok(Self { local, http: http.ok(), _lock: lock })
+        let what = format!("Stopping node {}", local.node.id);
+        journal.report(&what);
+        let mut stopped = Self { local, http: None, _lock: None };
+        let lock = process::hold_agent(&local.cluster, &local.node, |activity| {
+            journal.report(&format!("{what}: {activity}"));
+            // The agent closes its ports before a long checkpoint ends, and the job must not take the node for lost.
+            stopped.http = stopped.http.take().or_else(|| serve(local).ok());
+        })?;
+        stopped._lock = Some(lock);
+        if stopped.http.is_none() {
+            stopped.http = serve(local)
+                .inspect_err(|error| tracing::warn!("could not serve HTTP: {error:#}"))
+                .ok();
+        }
+        Ok(stopped)
     }
 
     /// Lets the agent start.

@@ -1,12 +1,14 @@
 //! A task is one node's part of an operation. Its record in the node's directory survives every process.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files::write_json;
 use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
 
@@ -14,7 +16,7 @@ use crate::restore::order::RestoreOrder;
 use crate::supervisor::WORKER_PID_FILE;
 
 /// The default of [`Reseed::timeout_s`].
-pub(super) const RESEED_TIMEOUT_S: u32 = 600;
+const RESEED_TIMEOUT_S: u64 = 600;
 const RECORD_FILE: &str = "task.json";
 
 /// What a node does.
@@ -24,6 +26,8 @@ pub(super) enum Task {
     Restart {
         scope: Scope,
         timeout_s: u64,
+        #[serde(default)]
+        is_stall_timeout: bool,
     },
     Reseed(Reseed),
     /// Prepares restored data in the workspace, while the node keeps running.
@@ -61,6 +65,9 @@ pub struct Reseed {
     pub store: Option<Box<synapsedb_backup::Config>>,
     /// The timeout of each wait for other nodes, in seconds.
     pub timeout_s: u64,
+    /// Whether progress restarts the timeout. Earlier releases ignore this.
+    #[serde(default)]
+    pub is_stall_timeout: bool,
     /// Present if the node has requested the reseed itself. It then keeps its old data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub automatic: Option<Clearance>,
@@ -120,6 +127,23 @@ impl Task {
     }
 }
 
+impl Reseed {
+    /// Options that copy the first ready node. Without `timeout_s`, each wait continues while there is progress.
+    pub fn new(timeout_s: Option<u64>) -> Self {
+        Self {
+            source: None,
+            store: None,
+            timeout_s: timeout_s.unwrap_or(RESEED_TIMEOUT_S),
+            is_stall_timeout: timeout_s.is_none(),
+            automatic: None,
+        }
+    }
+
+    pub(super) fn timeout(&self) -> Timeout {
+        timeout(self.timeout_s, self.is_stall_timeout)
+    }
+}
+
 impl Record {
     pub(super) fn read(node_dir: &Path) -> Result<Option<Self>> {
         read_json(&node_dir.join(RECORD_FILE))
@@ -150,6 +174,12 @@ impl Record {
     pub(super) fn write(&self, node_dir: &Path) -> Result<()> {
         write_json(&node_dir.join(RECORD_FILE), self, 0o600)
     }
+}
+
+/// Converts the stored form of a timeout.
+pub(super) fn timeout(seconds: u64, is_stall_timeout: bool) -> Timeout {
+    let duration = Duration::from_secs(seconds);
+    if is_stall_timeout { Timeout::Stall(duration) } else { Timeout::Total(duration) }
 }
 
 /// Reads a file that need not exist.

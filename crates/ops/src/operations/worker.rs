@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow};
 use synapsedb_cluster::os::pid_file::PidFile;
 
 use super::context::{Journal, LocalNode};
-use super::task::{Record, Task};
+use super::task::{Record, Task, timeout};
 use super::{reseed, restart, restore, restore_test};
 use crate::client::progress::Progress as _;
 use crate::supervisor::WORKER_PID_FILE;
@@ -44,8 +44,8 @@ pub fn run(dir: &Path) -> Result<()> {
 fn perform(task: &Task, journal: &mut Journal) -> Result<String> {
     let local = &LocalNode::open(&journal.dir)?;
     let outcome = match task {
-        Task::Restart { scope, timeout_s } => {
-            restart::run(local, journal, scope, Duration::from_secs(*timeout_s))
+        Task::Restart { scope, timeout_s, is_stall_timeout } => {
+            restart::run(local, journal, scope, timeout(*timeout_s, *is_stall_timeout))
         }
         Task::Reseed(options) => reseed::run(local, journal, options),
         Task::StageRestore(order) => match restore::stage(local, journal, order) {

@@ -12,5 +12,5 @@ pub mod temporary;
 mod unapplied;
 
 pub use plan::{Plan, Target};
-pub(crate) use recovery::{fetch_progress, replay, set_agent_password};
+pub(crate) use recovery::{replay, set_agent_password};
 pub use standalone::{Recovery, extract};

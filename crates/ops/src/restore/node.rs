@@ -5,6 +5,7 @@ use anyhow::{Context as _, Result, anyhow};
 use synapsedb_backup::record::Record;
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::postgres::copy::{self, PrivateServer};
+use synapsedb_cluster::postgres::{Mode, config_files};
 use synapsedb_core::ids::Incarnation;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::shard::placement::Members;
@@ -14,6 +15,7 @@ use synapsedb_replication::seed::{self, SourceNode};
 
 use super::plan::Plan;
 use super::{recovery, shards, unapplied};
+use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::workspace::Workspace;
 
@@ -24,11 +26,11 @@ pub(crate) async fn prepare(
     workspace: &Workspace,
     identity: &Identity,
     members: &Members,
-    on_progress: impl FnMut(usize, usize),
+    progress: &mut dyn Progress,
 ) -> Result<Vec<String>> {
     let (private, spools, limits) =
         (workspace.create(config)?, &workspace.spools, config.replication.spool);
-    let server = recovery::replay(plan, &private, on_progress).await?;
+    let server = recovery::replay(plan, &private, progress).await?;
     shards::restore(plan, server.target(), Some((identity, members))).await?;
     let applied = unapplied::positions(server.target()).await?;
     let (holds, end, timeline) = adopt(&server, plan, identity).await?;
@@ -41,6 +43,12 @@ pub(crate) async fn prepare(
     server.stop().await;
     let received = unapplied::lay_out(plan, &applied, identity, spools, limits).await?;
     copy::begin_wal_after(&private, used.max(received.unwrap_or_default()), timeline)?;
+    // The backup of an attached server can lack the file.
+    if config.postgres.mode == Mode::Managed
+        && let Ok(own) = std::fs::read(config.postgres.data_dir.join("postgresql.conf"))
+    {
+        config_files::complete(&private.data_dir, || Ok(own))?;
+    }
     let server = PrivateServer::start(private).await?;
     let mut short = Vec::new();
     let begun = async {

@@ -5,12 +5,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::copy::{LoginRejected, PrivateServer};
 use synapsedb_cluster::postgres::{self, OsUser, prepared};
+use synapsedb_cluster::runtime::wait::Expired;
 use synapsedb_pg::{client, quote};
 
 use super::plan::Plan;
-
-/// At worst, the replay of the WAL takes as long as writing it did.
-const REPLAY_TIMEOUT_MS: u64 = 30 * 24 * 3_600_000;
+use crate::client::progress::Progress;
 
 /// Fetches a backup into a server's data directory, and replays it there. The agent's role has the password of `server`
 /// then.
@@ -20,11 +19,12 @@ const REPLAY_TIMEOUT_MS: u64 = 30 * 24 * 3_600_000;
 pub(crate) async fn replay(
     plan: &Plan,
     server: &postgres::Config,
-    on_progress: impl FnMut(usize, usize),
+    progress: &mut dyn Progress,
 ) -> Result<PrivateServer> {
     plan.check_host(server.bin_dir.as_deref(), &server.data_dir, 1)?;
+    let on_progress = |done, all| progress.report(&fetch_progress(done, all));
     plan.fetch(server.bin_dir.as_deref(), &server.data_dir, on_progress).await?;
-    let replayed = replay_fetched(plan, server).await?;
+    let replayed = replay_fetched(plan, server, progress).await?;
     set_agent_password(&replayed).await?;
     Ok(replayed)
 }
@@ -33,6 +33,7 @@ pub(crate) async fn replay(
 pub(super) async fn replay_fetched(
     plan: &Plan,
     server: &postgres::Config,
+    progress: &mut dyn Progress,
 ) -> Result<PrivateServer> {
     let dir = &server.data_dir;
     // What the agents have set for their own node is not for this one, and would let the first commit wait for others.
@@ -44,11 +45,13 @@ pub(super) async fn replay_fetched(
     let mut replaying = server.clone();
     let recovery = plan.settings().into_iter().map(|(name, value)| (name.to_owned(), value));
     replaying.settings.extend(recovery);
-    replaying.start_timeout_ms = REPLAY_TIMEOUT_MS;
-    let replayed = PrivateServer::start_trusting(replaying).await.map_err(|error| {
+    let report = |text: &str| progress.report(&format!("Replaying the WAL: {text}"));
+    let replayed = PrivateServer::start_trusting(replaying, report).await.map_err(|error| {
         let hint = if error.is::<LoginRejected>() {
             "its cluster had another agent role or main database (`backup extract` takes them as --agent-role and \
              --main-database)"
+        } else if error.is::<Expired>() {
+            "check the disk"
         } else {
             "if the server reports that the recovery target was not reached, the archived WAL ends before the target"
         };
@@ -61,7 +64,7 @@ pub(super) async fn replay_fetched(
 }
 
 /// Describes the progress of [`replay`].
-pub(crate) fn fetch_progress(done: usize, all: usize) -> String {
+fn fetch_progress(done: usize, all: usize) -> String {
     match done * 10 / all.max(1) * 10 {
         100 => "Replaying the WAL".to_owned(),
         percent => format!("Fetching the backup: {percent} %"),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::os::files::remove;
-use synapsedb_cluster::postgres;
+use synapsedb_cluster::postgres::{self, config_files};
 
 use super::plan::Plan;
 use super::{recovery, shards, unapplied};
@@ -117,7 +117,7 @@ async fn recover(
     private.settings.remove("data_directory");
     private.tls.required = false;
     let recovered = async {
-        let server = recovery::replay_fetched(plan, &private).await?;
+        let server = recovery::replay_fetched(plan, &private, progress).await?;
         shards::restore(plan, server.target(), None).await?;
         unapplied::apply(plan, config, &workspace, &private, |_| true, progress).await?;
         server.stop().await;
@@ -142,7 +142,7 @@ fn configure(plan: &Plan, dir: &Path) -> Result<()> {
     }
     for file in ["postgresql.conf", "synapsedb.conf"].map(|name| dir.join(name)) {
         if file.exists() {
-            std::fs::write(&file, disable_host_settings(&std::fs::read(&file)?))?;
+            std::fs::write(&file, config_files::disable(&std::fs::read(&file)?, &HOST_SETTINGS))?;
         }
     }
     let mut settings = plan.settings();
@@ -155,16 +155,4 @@ fn configure(plan: &Plan, dir: &Path) -> Result<()> {
         settings.iter().map(|(name, value)| format!("{name} = '{value}'\n")).collect();
     std::fs::write(dir.join("postgresql.auto.conf"), lines.concat())?;
     Ok(std::fs::write(dir.join("recovery.signal"), "")?)
-}
-
-fn disable_host_settings(text: &[u8]) -> Vec<u8> {
-    let mut result = Vec::new();
-    for line in text.split_inclusive(|byte| *byte == b'\n') {
-        let setting = line.trim_ascii_start().to_ascii_lowercase();
-        if HOST_SETTINGS.iter().any(|prefix| setting.starts_with(prefix.as_bytes())) {
-            result.push(b'#');
-        }
-        result.extend_from_slice(line);
-    }
-    result
 }

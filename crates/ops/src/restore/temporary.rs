@@ -29,8 +29,7 @@ impl TemporaryServer {
         config: postgres::Config,
         progress: &mut dyn Progress,
     ) -> Result<Self> {
-        let on_progress = |done, all| progress.report(&recovery::fetch_progress(done, all));
-        Ok(Self { server: recovery::replay(plan, &config, on_progress).await?, config })
+        Ok(Self { server: recovery::replay(plan, &config, progress).await?, config })
     }
 
     /// Moves the sequences of a replicated database above the values of the other nodes.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -29,6 +30,7 @@ use crate::global::copy;
 /// # Errors
 /// A spool cannot be read, or the server's catalogs cannot be queried.
 pub async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<()> {
+    recent.node.activity.rebuilt_frames.store(0, Ordering::Relaxed);
     recent.spools.open_ended(&recent.node.raft.state())?;
     let mut lives: BTreeMap<NodeId, Vec<(Spool, bool)>> = BTreeMap::new();
     for ((origin, _), spool) in recent.spools.ended() {
@@ -67,6 +69,7 @@ pub async fn rebuild(recent: &RecentWrites, applied: &VersionVector) -> Result<(
         recent.outcomes.filled();
     }
     recent.rebuilt.send_modify(|rebuilt| rebuilt.extend(lives.keys()));
+    recent.node.activity.rebuilt_frames.store(0, Ordering::Relaxed);
     recent.history().bury_losers();
     Ok(())
 }
@@ -179,6 +182,7 @@ async fn read_spool(
     let mut current: HashMap<u32, Bytes> = HashMap::new();
     let mut open: Option<Header> = None;
     while let Some(frame) = reader.try_next()? {
+        recent.node.activity.rebuilt_frames.fetch_add(1, Ordering::Relaxed);
         if let Some(header) = recent.header(origin, &frame) {
             if header.commit_lsn > part.through {
                 break;

@@ -1,6 +1,7 @@
 //! Records the activity of the replication tasks, for status reports and for coordination between the tasks.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -143,6 +144,8 @@ pub struct ActivityTracker {
     prepared: watch::Sender<bool>,
     /// When this instance of replication started.
     pub started: Instant,
+    /// The spool frames that the rebuild of the conflict history has read; 0 once it is complete.
+    pub rebuilt_frames: AtomicU64,
 }
 
 impl Default for ActivityTracker {
@@ -151,6 +154,7 @@ impl Default for ActivityTracker {
             inner: Mutex::default(),
             prepared: watch::Sender::new(false),
             started: Instant::now(),
+            rebuilt_frames: AtomicU64::new(0),
         }
     }
 }

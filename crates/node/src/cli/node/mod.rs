@@ -9,10 +9,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use synapsedb_cluster::runtime::wait;
 use synapsedb_core::state::{Maintenance, MemberStatus};
 use synapsedb_ops::client::agents::Agents;
 
 use super::{DataDir, maintenance};
+
+/// How long a membership change waits without progress by default.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The verbs.
 #[derive(clap::Subcommand)]
@@ -51,14 +55,14 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
 /// The timeout of a membership change.
 #[derive(clap::Args)]
 struct Timeout {
-    /// Timeout for the operation, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
-    timeout: u64,
+    /// Timeout of each wait for other nodes, in seconds [default: 600 seconds without progress]
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<u64>,
 }
 
 impl Timeout {
-    fn get(&self) -> Duration {
-        Duration::from_secs(self.timeout)
+    fn get(&self) -> wait::Timeout {
+        wait::Timeout::explicit_or(self.timeout, STALL_TIMEOUT)
     }
 }
 

@@ -45,12 +45,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         output::confirm(&format!("Discard {data}?"))?;
     }
     let store = arguments.stored.config()?.map(Box::new);
-    let options = Reseed {
-        source: arguments.source,
-        store,
-        timeout_s: arguments.timeout.timeout,
-        automatic: None,
-    };
+    let options =
+        Reseed { source: arguments.source, store, ..Reseed::new(arguments.timeout.timeout) };
     let launched = Progress::during(&format!("Reseeding node {}", node.id), |progress| {
         launch::reseed(&cluster, node, options, progress)
     })?;

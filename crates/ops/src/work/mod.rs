@@ -1,0 +1,36 @@
+//! `GET /operations/progress`: the work that a node must finish before it has caught up.
+//!
+//! **Runs on:** every node. **Invariant:** a node that has caught up reports no work, so that ordinary replication
+//! never extends a wait for something else.
+//!
+//! **Layers:** `observer` ← `api`
+
+mod api;
+mod observer;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use synapsedb_cluster::component::{Component, Port};
+use synapsedb_replication::databases;
+use utoipa::OpenApi as _;
+
+use crate::config::AgentConfig;
+
+/// Creates the component.
+pub fn new(
+    config: &AgentConfig,
+    replication: &synapsedb_replication::Handle,
+    databases: &databases::Handle,
+) -> Component<()> {
+    let observer = observer::Observer {
+        server: Mutex::new(config.server_control().monitor()),
+        replication: replication.clone(),
+        databases: databases.clone(),
+    };
+    Component::new(()).with_routes(
+        Port::Raft,
+        api::routes(Arc::new(observer)),
+        api::Document::openapi(),
+    )
+}
