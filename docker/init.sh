@@ -52,6 +52,7 @@ hand_out() {
     if [ ! -f "$to/node-$number/agent.toml" ]; then
         install -d -m 0711 "$to/node-$number"
         cp "$data/cluster.json" "$to/"
+        [ ! -e "$data/ca/shared" ] || cp -a "$data/ca" "$to/"
         cp -a "$from/identity.json" "$from/tls" "$from/secrets" "$to/node-$number/"
         [ ! -e "$from/cluster-config.json" ] || cp -a "$from/cluster-config.json" "$to/node-$number/"
         cp "$from/agent.toml" "$to/node-$number/agent.partial"
@@ -63,6 +64,15 @@ hand_out() {
     mv "/servers/$number/agent.partial" "/servers/$number/agent.password"
 }
 
+# Takes over a node's certificates and CA, which `synapsedb cert rotate` replaces only on the nodes.
+collect_certificates() {
+    local from=/nodes/$1
+    cp -p "$from/node-$1/tls/"{ca.crt,node.crt,node.key} "$data/node-$1/tls/"
+    if [ -e "$from/ca/shared" ] && [ "$from/ca/ca.key" -nt "$data/ca/ca.key" ]; then
+        cp -p "$from/ca/"{ca.crt,shared,ca.key} "$data/ca/"
+    fi
+}
+
 hosts=()
 for host in "$@"; do hosts+=(--host "$host"); done
 if [ ! -f "$data/cluster.json" ]; then
@@ -72,9 +82,12 @@ if [ ! -f "$data/cluster.json" ]; then
 fi
 synapsedb init --data "$data" "${hosts[@]}" >/dev/null
 unset POSTGRES_PASSWORD
-for number in $(seq $#); do hand_out "$number"; done
+for number in $(seq $#); do
+    hand_out "$number"
+    collect_certificates "$number"
+done
 # For Prometheus.
-cp "$data/ca/ca.crt" /ca/
+sed '' "$data"/node-*/tls/ca.crt >/ca/ca.crt
 
 say 'waiting for the nodes'
 synapsedb up --data "$data" --sample --timeout "${SYNAPSEDB_INIT_TIMEOUT:-300}" >/dev/null ||

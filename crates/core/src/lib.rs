@@ -10,7 +10,7 @@
 //! | | | [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
-//! | | | [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
+//! | | | [`certificates`], [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`], [`zone`] |
 //!
@@ -18,6 +18,7 @@
 //! ([`history`], [`rewrite`]).
 
 pub mod backoff;
+pub mod certificates;
 pub mod change;
 pub mod configuration;
 pub mod conflict;

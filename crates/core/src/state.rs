@@ -2,6 +2,7 @@
 
 mod command;
 mod refusal;
+mod reservation;
 #[cfg(test)]
 mod tests;
 
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::command::{Command, Outcome};
 pub use self::refusal::Refusal;
+use crate::certificates::Rotation;
 use crate::configuration::Configuration;
 use crate::database::{DatabasePositions, Databases};
 use crate::ddl_lock::DdlLock;
@@ -116,6 +118,12 @@ pub struct ClusterState {
     /// The members in which verification has found a corrupt or differing table.
     #[serde(default, skip_serializing_if = "Suspects::is_empty")]
     pub suspects: Suspects,
+    /// The IDs of the join tokens that have not been used, each with its host.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub reservations: BTreeMap<NodeId, String>,
+    /// The rotation of the CA that is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_rotation: Option<Rotation>,
     /// The cooldown that the last automatic switchover has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switchover_cooldown: Option<Cooldown>,
@@ -177,7 +185,16 @@ pub struct Addresses {
 impl ClusterState {
     /// Changes the state as `command` says, or refuses and changes nothing.
     pub fn apply(&mut self, command: &Command) -> Outcome {
-        let outcome = match command {
+        let outcome = self.execute(command);
+        if outcome == Ok(Outcome::Applied) {
+            self.update_replicas();
+            self.prune_references();
+        }
+        outcome.unwrap_or_else(Outcome::Refused)
+    }
+
+    fn execute(&mut self, command: &Command) -> Result<Outcome, Refusal> {
+        match command {
             Command::RegisterMember {
                 node,
                 uuid,
@@ -239,13 +256,10 @@ impl ClusterState {
             Command::SetLabels { node, labels } => {
                 self.known_present(*node).map(|()| changed(self.set_labels(*node, labels)))
             }
+            Command::ReserveNodeId { host, earlier } => self.reserve(host.as_deref(), earlier),
+            Command::RotateCa { expected, next } => Ok(self.rotate_ca(expected, next)),
             Command::Decide { .. } | Command::Job(_) => Ok(Outcome::Unchanged),
-        };
-        if outcome == Ok(Outcome::Applied) {
-            self.update_replicas();
-            self.prune_references();
         }
-        outcome.unwrap_or_else(Outcome::Refused)
     }
 
     /// The ID for a new node: the first with a free slot above the IDs of all known nodes and above `reserved`.
@@ -264,8 +278,11 @@ impl ClusterState {
     /// Checks that a node with an unused ID can be added.
     ///
     /// # Errors
-    /// The cluster is full, or a member has the node's slot.
+    /// The cluster is full, its CA is being rotated, or a member has the node's slot.
     pub fn check_new_node(&self, node: NodeId) -> Result<(), Refusal> {
+        if self.ca_rotation.is_some() {
+            return Err(Refusal::CaRotation);
+        }
         if self.present().count() >= usize::from(NodeId::SLOTS) {
             return Err(Refusal::ClusterFull);
         }
@@ -313,6 +330,8 @@ impl ClusterState {
                 databases: self.databases.clone(),
                 gaps: self.gaps.clone(),
                 suspects: self.suspects.clone(),
+                reservations: self.reservations.clone(),
+                ca_rotation: self.ca_rotation.clone(),
                 labels: self.labels.clone(),
                 ..other.clone()
             }
@@ -325,7 +344,16 @@ impl ClusterState {
         let exists = |node, database| present.contains(&node) && !dropped.contains(&database);
         self.gaps.prune(self.primary, exists);
         self.suspects.prune(exists);
+        self.reservations.retain(|node, _| !self.members.contains_key(node));
         self.slot_node = self.slot_node.filter(|node| present.contains(node));
+    }
+
+    fn rotate_ca(&mut self, expected: &Option<Rotation>, next: &Option<Rotation>) -> Outcome {
+        let applies = self.ca_rotation == *expected && expected != next;
+        if applies {
+            self.ca_rotation.clone_from(next);
+        }
+        changed(applies)
     }
 
     fn raise_level(&mut self, level: Level) -> Outcome {

@@ -79,6 +79,7 @@ async fn start(
     let postgres = &agent.add(postgres::new(config.postgres.clone())?);
     let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
     data.within(|| cluster.peers.set_data_runtime());
+    agent.add(synapsedb_ops::certificates::new(&config, cluster));
     // A joining node starts as a copy of another node.
     data.within(|| remote_seed::offer(cluster, postgres.local(), &config));
     let admin = postgres.with_admin(dir, &config.tls.gossip_key);

@@ -1,5 +1,6 @@
 //! Adds a node to a running cluster: on the cluster's only host, or on another host with a token.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -8,7 +9,7 @@ use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::ClusterState;
+use synapsedb_core::state::{ClusterState, Refusal};
 
 use crate::client::agents::Agents;
 use crate::client::progress::Progress;
@@ -17,7 +18,7 @@ use crate::layout::{self, AcceptedToken, Cluster, Host, Node};
 use crate::operations::current_restore;
 use crate::seed_source::{Backup, Seeding, await_active};
 use crate::workspace::Workspace;
-use crate::{remote_seed, supervisor};
+use crate::{enrollment, remote_seed, supervisor};
 
 /// How long the supervisor may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,20 +31,59 @@ pub struct Join {
     pub store: Option<synapsedb_backup::Config>,
     /// The timeout of each wait for other nodes.
     pub timeout: Timeout,
+    /// The certificate that a CA has issued for the node's signing request.
+    pub certificate: Option<PathBuf>,
     /// The zone and priority of the new node.
     pub labels: layout::LabelOptions,
 }
 
-/// Creates the secret token with which `host` joins. The default source is the first node of this host.
-pub fn create_token(mut cluster: Cluster, host: Host, source: Option<NodeId>) -> Result<String> {
+/// The options of a join token.
+pub struct TokenOptions {
+    /// The joining host.
+    pub host: Host,
+    /// The node to copy. The default is the first node of this host.
+    pub source: Option<NodeId>,
+    /// Whether the token omits the node's key and certificate, so that the join writes a signing request.
+    pub signing_request: bool,
+}
+
+/// Creates the secret token with which another host joins.
+pub fn create_token(
+    mut cluster: Cluster,
+    options: TokenOptions,
+    progress: &mut dyn Progress,
+) -> Result<String> {
+    let TokenOptions { host, source, signing_request } = options;
+    ensure!(
+        cluster.is_spread(),
+        "the nodes of the cluster in {} listen only on localhost, so other hosts cannot join: create a multi-host \
+         cluster with `synapsedb up --host` and this host's name or address",
+        cluster.data.display()
+    );
+    ensure!(
+        host.server.is_none(),
+        "a joining node cannot attach to an existing server: specify only its host"
+    );
     // A restore does not update a directory that only holds the certificate authority.
     cluster.restored = current_restore(&cluster);
     let state = Agents::new(&cluster).state()?;
+    ensure!(state.ca_rotation.is_none(), Refusal::CaRotation);
     let has_data = |node: &&Node| cluster.node_dir(node.id).join("secrets").is_dir();
-    let first = cluster.nodes.iter().find(has_data).map(|node| node.id);
-    let source =
-        source.or(first).context("no node of the cluster has its directory on this host")?;
-    layout::create_token(&cluster, host, source, &state)
+    let local = cluster.here().into_iter().chain(&cluster.nodes).find(has_data);
+    let local = local.context("no node of the cluster has its directory on this host")?.id;
+    let files = enrollment::tls_config(&cluster, local);
+    // Only an agent updates the files in a rotation.
+    ensure!(
+        !cluster.here().is_empty() || !enrollment::is_outdated(&cluster, &files)?,
+        "the cluster no longer uses the CA in {}. Nothing was changed. Create the token on a member",
+        cluster.data.display()
+    );
+    let issuer =
+        if signing_request { None } else { enrollment::token_issuer(&cluster, &files, progress)? };
+    let node = enrollment::reserve_id(&cluster, state, &host.agent, progress)?;
+    let names = std::slice::from_ref(&host.agent);
+    let tls = enrollment::tls_files(&cluster, &files, issuer.as_ref(), node, names)?;
+    layout::create_token(&cluster, node, host, source.unwrap_or(local), tls)
 }
 
 impl Join {
@@ -62,9 +102,14 @@ impl Join {
         let backup = self.backup(cluster, &state)?;
         let source = backup.as_ref().map(|backup| backup.record.copy.node.get()).or(source);
         let source = agents.source(&state, source, id, progress)?.id;
-        let grown = layout::prepare_node(cluster, id, source)?;
+        let grown = layout::prepare_node(cluster, id, source, || {
+            let files = enrollment::tls_config(cluster, source);
+            let issuer = cluster.ca_dir().issuer_of(&files.certificate).ok();
+            enrollment::tls_files(cluster, &files, issuer.as_ref(), id, &[])
+        })?;
         let node = grown.node(id.get())?;
         self.labels.write(&grown, &[id])?;
+        enrollment::require_certificate(&grown, node, self.certificate.as_deref())?;
         let join = || {
             // A node that is catching up has its data already.
             if supervisor::running_agent(&grown, node).is_none() {
@@ -104,6 +149,13 @@ impl Join {
             cluster.data.display()
         );
         self.labels.write(cluster, &[id])?;
+        ensure!(
+            is_seeded || !enrollment::is_outdated(cluster, &enrollment::tls_config(cluster, id))?,
+            "cannot use this token: the CA has been rotated in the meantime. The cluster is unchanged. Remove {}, and \
+             join with a new token",
+            cluster.data.display()
+        );
+        enrollment::require_certificate(cluster, node, self.certificate.as_deref())?;
         progress.report(&format!("Joining as node {id}"));
         let join = || {
             if !is_seeded {

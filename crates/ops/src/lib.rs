@@ -4,13 +4,16 @@
 //! **Layers:** `installed` ←
 //! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `retained` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
-//! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` · `work` ← `join` · `part`
+//! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` · `work` · `certificates` ← `enrollment` ←
+//! `join` · `part`
 
 pub mod activity;
+pub mod certificates;
 pub mod client;
 pub mod cluster_config;
 pub mod config;
 pub mod doctor;
+pub mod enrollment;
 pub mod installed;
 pub mod join;
 pub mod large_objects;

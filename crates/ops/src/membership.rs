@@ -29,9 +29,8 @@ pub async fn join_cluster(
     let addresses = config.peer_addresses();
     let own = || (identity.clone(), addresses.clone());
 
-    let tls = tls::load(&config.tls, identity)?;
-    let authority = config.node.data_dir.with_file_name("ca");
-    agent.add(tls::renewal(&tls, config.tls.clone(), identity.clone(), authority));
+    let tls = tls::renew_and_load(&config.tls, identity, &config.ca_dir())?;
+    agent.add(tls::renewal(&tls, config.ca_dir()));
 
     let (me, all) = own();
     let peers = agent.add(peers::new(config.peers.clone(), me, all, &tls)?);

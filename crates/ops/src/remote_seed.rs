@@ -214,7 +214,7 @@ impl Source {
         let runtime = Runtime::new().context("could not start the runtime")?;
         let stop = Shutdown::new();
         let (peers, port) = runtime.block_on(async {
-            let tls = tls::load(&config.tls, identity)?;
+            let tls = tls::renew_and_load(&config.tls, identity, &config.ca_dir())?;
             let mut components = Components::new(stop.clone());
             let addresses = config.peer_addresses();
             // No peer connects to this process, and a stand-in voter may have the node's port.

@@ -118,7 +118,7 @@ pub struct Environment {
     /// Whether unencrypted connections are rejected.
     pub tls_required: bool,
     /// The authorities that servers' certificates are checked against, unless the configuration names others.
-    pub authorities: Arc<RootCertStore>,
+    pub authorities: Arc<arc_swap::ArcSwap<RootCertStore>>,
     /// Reads the agent's file again.
     pub read_again: ConfigLoader,
     /// For trying and testing: who has the password that everybody knows is not asked for it.
@@ -146,6 +146,10 @@ impl Environment {
         development: bool,
     ) -> Self {
         let ClusterHandles { identity, tls, peers, gossip, raft } = cluster;
+        let mut files = tls.client_files(config.client_authority(), config.client_revocations());
+        if let Some(endpoint) = config.endpoint_certificate() {
+            (files.certificate, files.key) = endpoint;
+        }
         Self {
             own: identity.node,
             state: raft.watch(),
@@ -159,7 +163,7 @@ impl Environment {
             databases: None,
             shards: None,
             raft: Some(raft.clone()),
-            tls: Some(tls.client_files(config.client_authority(), config.client_revocations())),
+            tls: Some(files),
             tls_required: tls.is_required(),
             authorities: tls.authorities(),
             read_again,

@@ -23,7 +23,7 @@ use crate::audit::{Entry, Limiter};
 const LOGGED_PARAMETERS: &str = "action backup candidate database force from gid id leader level maintenance name \
                                  node paused repair role shards signal source step table tables target to";
 /// The changes of `/raft/members`, whose parameters are nested.
-const MEMBER_CHANGES: [&str; 4] = ["admit", "dismiss", "remove", "require"];
+const MEMBER_CHANGES: &[&str] = &["admit", "dismiss", "remove", "require", "reserve"];
 /// The routes that operations call in a loop.
 const REPEATED_PATHS: [&str; 4] = [
     "/backup/archive",
@@ -166,7 +166,7 @@ impl Drop for PendingAction {
 fn with_parameters(entry: Entry, uri: &Uri, body: &Value) -> Entry {
     let query: BTreeMap<String, String> =
         Query::try_from_uri(uri).map(|Query(query)| query).unwrap_or_default();
-    let change = MEMBER_CHANGES.into_iter().find(|change| body[*change].is_object());
+    let change = MEMBER_CHANGES.iter().copied().find(|change| body[*change].is_object());
     let mut entry = entry.optional("change", change);
     for name in LOGGED_PARAMETERS.split(' ') {
         let nested = change.and_then(|change| text(&body[change][name]));

@@ -1,5 +1,6 @@
 //! The Raft routes: `GET /raft/status` and `POST /raft/members`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use axum::extract::State;
@@ -100,6 +101,15 @@ pub enum ChangeBody {
         #[schema(value_type = u16)]
         node: NodeId,
     },
+    /// A node ID is reserved for a join token.
+    Reserve {
+        /// The host that needs an ID, unless it has one.
+        host: Option<String>,
+        /// The IDs that the caller's host has assigned before, each with its host.
+        #[serde(default)]
+        #[schema(value_type = Object)]
+        earlier: BTreeMap<NodeId, String>,
+    },
     /// Agents below this level are no members any more; refused while there is one.
     Require {
         /// The level.
@@ -158,6 +168,7 @@ pub async fn change_members(
         ChangeBody::Admit { node, uuid, incarnation, addresses } => {
             Command::AdmitMember { node, uuid, incarnation, addresses }
         }
+        ChangeBody::Reserve { host, earlier } => Command::ReserveNodeId { host, earlier },
         ChangeBody::Dismiss { node } => Command::DismissMember { node },
         ChangeBody::Require { level } if level > Level::OWN => {
             let text = format!(

@@ -1,17 +1,18 @@
-//! The cluster's certificate authority (CA). It is created once and signs one certificate per node.
+//! The cluster's certificate authority (CA). It signs one certificate per node.
 
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber,
 };
 use synapsedb_core::ids::NodeId;
 use time::{Duration, OffsetDateTime};
 use uuid::Uuid;
+
+use super::certificate::{Certificate, ORGANIZATION};
+use crate::os::files::{make_dir, write_atomic};
 
 /// The authority's certificate, in its own directory and in every node's.
 pub const CA_CERTIFICATE: &str = "ca.crt";
@@ -23,11 +24,104 @@ pub const GOSSIP_KEY: &str = "gossip.key";
 pub const NODE_CERTIFICATE: &str = "node.crt";
 /// A node's private key.
 pub const NODE_KEY: &str = "node.key";
+/// The validity of the certificate that a node receives when it is created, and in a rotation.
+pub const CERTIFICATE_DAYS: u32 = 3650;
 
 /// How long the authority's certificate is valid.
 const CA_VALID_DAYS: i64 = 3650;
 /// Certificates are valid from this long before they are made, so that a clock that is a little behind takes them.
 const BACKDATE: Duration = Duration::HOUR;
+
+/// A CA certificate with its private key.
+pub struct Authority {
+    /// The CA certificate.
+    pub certificate: Certificate,
+    key: KeyPair,
+}
+
+impl Authority {
+    /// Generates a CA.
+    ///
+    /// # Errors
+    /// No key can be generated.
+    pub fn generate(cluster_name: &str, cluster_id: Uuid) -> Result<Self> {
+        let now = OffsetDateTime::now_utc();
+        let mut params = CertificateParams::default();
+        params.not_before = now - BACKDATE;
+        params.not_after = now + Duration::days(CA_VALID_DAYS);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut name = DistinguishedName::new();
+        name.push(DnType::OrganizationName, ORGANIZATION);
+        // Clients look up a CA by its subject, so the two CAs of a rotation must differ in it.
+        name.push(DnType::OrganizationalUnitName, format!("CA {:08x}", rand::random::<u32>()));
+        name.push(DnType::CommonName, format!("SynapseDB {cluster_name} {cluster_id}"));
+        params.distinguished_name = name;
+        let key = KeyPair::generate().context("could not generate the CA key")?;
+        let certificate =
+            params.self_signed(&key).context("could not create the CA certificate")?;
+        Ok(Self { certificate: Certificate::from_pem(&certificate.pem())?, key })
+    }
+
+    /// Combines a certificate with its key (PEM).
+    ///
+    /// # Errors
+    /// The key is invalid, or belongs to another certificate.
+    pub fn new(certificate: Certificate, key: &str) -> Result<Self> {
+        let key = KeyPair::from_pem(key).context("invalid private key")?;
+        ensure!(certificate.has_key(&key), "the key does not belong to the CA certificate");
+        Ok(Self { certificate, key })
+    }
+
+    /// Reads the CA in `directory`.
+    ///
+    /// # Errors
+    /// A file is missing or invalid.
+    pub fn read(directory: &Path) -> Result<Self> {
+        let file = directory.join(CA_KEY);
+        let key = read_text(&file)?;
+        Self::new(Certificate::read(&directory.join(CA_CERTIFICATE))?, &key)
+            .with_context(|| format!("could not use {}", file.display()))
+    }
+
+    /// The private key (PEM).
+    pub fn key_pem(&self) -> String {
+        self.key.serialize_pem()
+    }
+
+    /// Returns a new private key and its certificate (PEM) for `node`.
+    ///
+    /// # Errors
+    /// A host is neither a name nor an address.
+    pub fn issue(
+        &self,
+        cluster_id: Uuid,
+        node: NodeId,
+        hosts: &[String],
+        validity: Validity,
+    ) -> Result<(String, String)> {
+        let key = KeyPair::generate().context("could not generate the node's key")?;
+        Ok((key.serialize_pem(), self.sign(node_names(cluster_id, node, hosts), &key, validity)?))
+    }
+
+    /// Returns a node certificate (PEM) with the given subject alternative names.
+    pub(super) fn sign(
+        &self,
+        names: Vec<String>,
+        key: &impl PublicKeyData,
+        validity: Validity,
+    ) -> Result<String> {
+        let mut params = node_parameters(names)?;
+        params.not_before = validity.not_before;
+        params.not_after = validity.not_after;
+        params.use_authority_key_identifier_extension = true;
+        // The default serial number is derived from the key, which a renewal retains.
+        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+        let issuer = Issuer::from_ca_cert_pem(self.certificate.pem(), &self.key)
+            .context("invalid CA certificate")?;
+        Ok(params.signed_by(key, &issuer).context("could not sign the node's certificate")?.pem())
+    }
+}
 
 /// Makes the authority of a cluster in `directory`: its certificate, its key and the key of the gossip datagrams.
 ///
@@ -41,24 +135,12 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
          nothing was changed",
         key_file.display()
     );
-    make_directory(directory)?;
-    let now = OffsetDateTime::now_utc();
-    let mut params = CertificateParams::default();
-    params.not_before = now - BACKDATE;
-    params.not_after = now + Duration::days(CA_VALID_DAYS);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "SynapseDB");
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("SynapseDB {cluster_name} {cluster_id}"));
-    let key = KeyPair::generate().context("could not generate the CA key")?;
-    let certificate = params.self_signed(&key).context("could not create the CA certificate")?;
-    write(&directory.join(GOSSIP_KEY), super::cipher::generate_key()?.as_bytes(), PRIVATE)?;
-    write(&directory.join(CA_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)?;
+    make_dir(directory, 0o700)?;
+    let Authority { certificate, key } = Authority::generate(cluster_name, cluster_id)?;
+    write_atomic(&directory.join(GOSSIP_KEY), super::cipher::generate_key()?.as_bytes(), PRIVATE)?;
+    write_atomic(&directory.join(CA_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)?;
     // The key comes last: its presence says that the authority is complete.
-    write(&key_file, key.serialize_pem().as_bytes(), PRIVATE)
+    write_atomic(&key_file, key.serialize_pem().as_bytes(), PRIVATE)
 }
 
 /// Signs a certificate for `node` and writes it with its key, the authority's certificate and the gossip key into
@@ -75,12 +157,7 @@ pub fn issue(
     hosts: &[String],
     valid_days: u32,
 ) -> Result<()> {
-    let now = OffsetDateTime::now_utc();
-    let validity = Validity {
-        not_before: now - BACKDATE,
-        not_after: now + Duration::days(i64::from(valid_days)),
-    };
-    issue_for(ca_directory, directory, cluster_id, node, hosts, validity)
+    issue_for(ca_directory, directory, cluster_id, node, hosts, Validity::days(valid_days))
 }
 
 /// From when until when a certificate is valid.
@@ -90,6 +167,14 @@ pub struct Validity {
     pub not_before: OffsetDateTime,
     /// The last instant.
     pub not_after: OffsetDateTime,
+}
+
+impl Validity {
+    /// From now on, for the given number of days.
+    pub fn days(days: u32) -> Self {
+        let now = OffsetDateTime::now_utc();
+        Self { not_before: now - BACKDATE, not_after: now + Duration::days(i64::from(days)) }
+    }
 }
 
 /// [`issue`] with an exact validity.
@@ -104,18 +189,37 @@ pub fn issue_for(
     hosts: &[String],
     validity: Validity,
 ) -> Result<()> {
-    let read = |name: &str| {
-        let file = ca_directory.join(name);
-        std::fs::read_to_string(&file)
-            .with_context(|| format!("could not read CA file {}", file.display()))
-    };
-    let (ca_certificate, gossip_key) = (read(CA_CERTIFICATE)?, read(GOSSIP_KEY)?);
-    let ca_key = KeyPair::from_pem(&read(CA_KEY)?).with_context(|| {
-        format!("invalid private key in {}", ca_directory.join(CA_KEY).display())
-    })?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_certificate, ca_key).with_context(|| {
-        format!("invalid certificate in {}", ca_directory.join(CA_CERTIFICATE).display())
-    })?;
+    let ca_certificate = read_text(&ca_directory.join(CA_CERTIFICATE))?;
+    let gossip_key = read_text(&ca_directory.join(GOSSIP_KEY))?;
+    let (key, certificate) =
+        Authority::read(ca_directory)?.issue(cluster_id, node, hosts, validity)?;
+    make_dir(directory, 0o700)?;
+    // While the authority is exchanged, a node trusts two, and all go on with one key for gossip.
+    let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
+    let is_trusted = ca_certificate.lines().all(|line| trusted.contains(line));
+    if !is_trusted || !directory.join(GOSSIP_KEY).exists() {
+        write_atomic(&directory.join(GOSSIP_KEY), gossip_key.as_bytes(), PRIVATE)?;
+        write_atomic(&directory.join(CA_CERTIFICATE), ca_certificate.as_bytes(), PUBLIC)?;
+    }
+    write_atomic(&directory.join(NODE_KEY), key.as_bytes(), PRIVATE)?;
+    write_atomic(&directory.join(NODE_CERTIFICATE), certificate.as_bytes(), PUBLIC)
+}
+
+/// Reads a file with a key or with certificates.
+///
+/// # Errors
+/// The file is unreadable.
+pub fn read_text(file: &Path) -> Result<String> {
+    std::fs::read_to_string(file).with_context(|| format!("could not read {}", file.display()))
+}
+
+pub(super) fn read_key_pair(file: &Path) -> Result<KeyPair> {
+    KeyPair::from_pem(&read_text(file)?)
+        .with_context(|| format!("invalid private key in {}", file.display()))
+}
+
+/// The subject alternative names of a new node certificate.
+pub(super) fn node_names(cluster_id: Uuid, node: NodeId, hosts: &[String]) -> Vec<String> {
     let mut names = vec![super::certificate_name(cluster_id, node)];
     for host in
         ["localhost", "127.0.0.1", "::1"].into_iter().chain(hosts.iter().map(String::as_str))
@@ -124,62 +228,25 @@ pub fn issue_for(
             names.push(host.to_owned());
         }
     }
+    names
+}
+
+/// The fields that a node certificate and its signing request have in common.
+pub(super) fn node_parameters(names: Vec<String>) -> Result<CertificateParams> {
+    let (node, _) = names.iter().find_map(|name| super::parse_certificate_name(name)).context(
+        "no subject alternative name identifies a node (node-<ID>.<cluster ID>.synapsedb)",
+    )?;
     let mut params = CertificateParams::new(names)
         .with_context(|| format!("invalid host name or address for node {node}"))?;
-    params.not_before = validity.not_before;
-    params.not_after = validity.not_after;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.use_authority_key_identifier_extension = true;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, format!("node-{node}"));
-    let key = KeyPair::generate().context("could not generate the node's key")?;
-    let certificate =
-        params.signed_by(&key, &issuer).context("could not sign the node's certificate")?;
-    make_directory(directory)?;
-    // While the authority is exchanged, a node trusts two, and all go on with one key for gossip.
-    let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
-    let is_trusted = ca_certificate.lines().all(|line| trusted.contains(line));
-    if !is_trusted || !directory.join(GOSSIP_KEY).exists() {
-        write(&directory.join(GOSSIP_KEY), gossip_key.as_bytes(), PRIVATE)?;
-        write(&directory.join(CA_CERTIFICATE), ca_certificate.as_bytes(), PUBLIC)?;
-    }
-    write(&directory.join(NODE_KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
-    write(&directory.join(NODE_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)
+    Ok(params)
 }
 
 /// The mode of a file that only the agent may read.
-const PRIVATE: u32 = 0o600;
+pub(super) const PRIVATE: u32 = 0o600;
 /// The mode of a file that everybody may read.
-const PUBLIC: u32 = 0o644;
-
-fn make_directory(directory: &Path) -> Result<()> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)
-        .with_context(|| format!("could not create directory {}", directory.display()))
-}
-
-/// Writes a file whole or not at all.
-fn write(file: &Path, content: &[u8], mode: u32) -> Result<()> {
-    let staging = file.with_extension("new");
-    let attempt = || -> std::io::Result<()> {
-        // A leftover of a crash could have other permissions: start from nothing.
-        match std::fs::remove_file(&staging) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut open =
-            std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&staging)?;
-        open.write_all(content)?;
-        open.sync_all()?;
-        std::fs::rename(&staging, file)?;
-        match file.parent() {
-            Some(parent) => std::fs::File::open(parent)?.sync_all(),
-            None => Ok(()),
-        }
-    };
-    attempt().with_context(|| format!("could not write {}; the file is unchanged", file.display()))
-}
+pub(super) const PUBLIC: u32 = 0o644;

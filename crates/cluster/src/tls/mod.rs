@@ -23,16 +23,23 @@ use uuid::Uuid;
 use crate::identity::Identity;
 
 pub mod authority;
+mod ca_directory;
+mod certificate;
 mod cipher;
 pub mod clients;
 mod refusal;
 mod renewal;
+mod rotation;
+pub mod signing_request;
 #[cfg(test)]
 mod tests;
 
+pub use ca_directory::CaDirectory;
+pub use certificate::Certificate;
 pub use cipher::{Datagram, DatagramError, GossipCipher, NONCE_LEN, OVERHEAD_BYTES};
 pub use refusal::Refusal;
-pub use renewal::renewal;
+pub use renewal::{add_host, renew_and_load, renewal};
+pub use rotation::complete_phase;
 pub use synapsedb_pg::tls::ALPN;
 
 /// A certificate that expires sooner than this is complained about when it is loaded.
@@ -71,6 +78,19 @@ impl Config {
             required: false,
         }
     }
+
+    /// The trusted CA from which the node certificate descends. Blocks.
+    ///
+    /// # Errors
+    /// A file is unreadable, or the trust file has no such CA.
+    pub fn issuing_ca(&self) -> Result<Certificate> {
+        let chain = Certificate::read_all(&self.certificate)?;
+        let trusted = Certificate::read_all(&self.ca)?;
+        let issuer = chain.iter().find_map(|link| trusted.iter().find(|ca| link.is_issued_by(ca)));
+        issuer.cloned().with_context(|| {
+            format!("no CA in {} has issued {}", self.ca.display(), self.certificate.display())
+        })
+    }
 }
 
 /// The loaded and checked certificates of this node, ready for use.
@@ -79,10 +99,17 @@ pub struct Handle {
     cluster_id: Uuid,
     /// Changes with the files.
     current: Arc<ArcSwap<TlsState>>,
-    /// The certificate and its key.
-    files: (PathBuf, PathBuf),
+    authorities: Arc<ArcSwap<RootCertStore>>,
+    source: Arc<Source>,
     cipher: GossipCipher,
-    required: bool,
+}
+
+/// What a reload needs.
+struct Source {
+    config: Config,
+    identity: Identity,
+    /// Prevents an earlier reload from overwriting a later one.
+    reloading: parking_lot::Mutex<()>,
 }
 
 /// The TLS configuration loaded from the current certificate files.
@@ -106,11 +133,13 @@ impl std::fmt::Debug for Handle {
 /// A file that cannot be read or understood; a certificate of another node, of another cluster, of another authority,
 /// expired, not yet valid, or without its key. The text names the file and says what to do.
 pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
+    let state = read(config, identity)?;
+    let reloading = parking_lot::Mutex::default();
     Ok(Handle {
         cluster_id: identity.cluster_id,
-        current: Arc::new(ArcSwap::from_pointee(read(config, identity)?)),
-        required: config.required,
-        files: (config.certificate.clone(), config.key.clone()),
+        authorities: Arc::new(ArcSwap::new(Arc::clone(&state.authorities))),
+        current: Arc::new(ArcSwap::from_pointee(state)),
+        source: Arc::new(Source { config: config.clone(), identity: identity.clone(), reloading }),
         cipher: GossipCipher::new(identity.cluster_id, &read_gossip_key(&config.gossip_key)?),
     })
 }
@@ -177,19 +206,31 @@ impl Handle {
 
     /// The value of `tls.required`.
     pub fn is_required(&self) -> bool {
-        self.required
+        self.source.config.required
     }
 
     /// What SQL clients are shown, and whom of them is believed.
     pub fn client_files(&self, authority: Option<&Path>, revoked: Option<&Path>) -> clients::Files {
-        let (certificate, key) = self.files.clone();
+        let Config { certificate, key, .. } = self.source.config.clone();
         let (authority, revoked) = (authority.map(Path::to_owned), revoked.map(Path::to_owned));
         clients::Files { certificate, key, authority, revoked }
     }
 
-    /// The cluster's own authority.
-    pub fn authorities(&self) -> Arc<RootCertStore> {
-        Arc::clone(&self.current.load().authorities)
+    /// The trusted CAs, which change with the trust file.
+    pub fn authorities(&self) -> Arc<ArcSwap<RootCertStore>> {
+        Arc::clone(&self.authorities)
+    }
+
+    /// Reads the files again, for new connections. Blocks.
+    ///
+    /// # Errors
+    /// As [`load`]. The previous certificates remain in use then.
+    pub fn reload(&self) -> Result<()> {
+        let _reloading = self.source.reloading.lock();
+        let state = read(&self.source.config, &self.source.identity)?;
+        self.authorities.store(Arc::clone(&state.authorities));
+        self.current.store(Arc::new(state));
+        Ok(())
     }
 
     /// The name that the certificate of `node` must carry: what a dialler expects to find.
@@ -297,8 +338,8 @@ fn check_own_certificate(
     if let Err(error) = verified {
         match Refusal::of_tls(&error) {
             Refusal::Expired => bail!(
-                "the certificate {file} has expired: every other agent would refuse this one; issue a new one \
-                 ({error})"
+                "the certificate {file} has expired, and could not be renewed on this host; obtain a new one from its \
+                 CA, for example with `synapsedb cert issue` ({error})"
             ),
             Refusal::NotYetValid => bail!(
                 "the certificate {file} is not valid yet; check this machine's clock, or issue a new one ({error})"

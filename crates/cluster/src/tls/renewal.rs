@@ -1,159 +1,135 @@
-//! Keeps the node certificate valid while the agent runs: reloads changed files, and renews a certificate that expires
-//! soon if the CA key is on this host.
+//! Keeps the node certificate valid: reloads changed files, and renews a certificate that the CA on this host has
+//! issued. A renewal writes only the certificate, so it is atomic.
 
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
-use super::{Config, EXPIRY_WARNING, Handle, authority, read, read_certificates};
+use super::authority::{PUBLIC, Validity, read_key_pair};
+use super::{CaDirectory, Certificate, Config, EXPIRY_WARNING, Handle, load, rotation};
+use crate::audit::Entry;
 use crate::component::Component;
 use crate::identity::Identity;
-use crate::runtime::tasks::Shutdown;
+use crate::os::files::write_atomic;
 
-/// How often is looked.
-const EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A certificate is issued anew when it ends within this time.
-const RENEWED_WITHIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// For how many days.
-const RENEWED_FOR: u32 = 365;
+/// A certificate is renewed when it has fewer days left.
+const RENEWAL_DAYS: i64 = 30;
+/// The minimum validity of a reissued certificate.
+const VALID_DAYS: u32 = 365;
 
-/// Makes the component. `authority` is the directory that has the authority's key, if it is on this machine.
-pub fn renewal(
-    handle: &Handle,
-    config: Config,
-    identity: Identity,
-    authority: PathBuf,
-) -> Component<()> {
-    let (kept, warned) = (handle.clone(), handle.clone());
+/// The contents of the trust file, the certificate and the key.
+type Contents = [Option<Vec<u8>>; 3];
+
+/// Creates the component.
+pub fn renewal(handle: &Handle, directory: CaDirectory) -> Component<()> {
+    let (warned, loaded) = (handle.clone(), contents(&handle.source.config));
     Component::new(())
-        .with_task("certificates", |stop| run(kept, config, identity, authority, stop))
+        .with_loop("certificates", run(handle.clone(), directory, loaded))
         .with_warnings("certificates", move || warnings(&warned))
 }
 
-/// What an operator must do in time.
+/// [`load`] for a node that might have been down when its certificate expired, or have crashed during a rotation.
+///
+/// # Errors
+/// As [`load`].
+pub fn renew_and_load(
+    config: &Config,
+    identity: &Identity,
+    directory: &CaDirectory,
+) -> Result<Handle> {
+    rotation::recover_key(config, directory)?;
+    renew_if_due(config, directory);
+    load(config, identity)
+}
+
+/// Adds `host` to the names of the node certificate. Returns false if the certificate already covers it. Blocks.
+///
+/// # Errors
+/// The key of the certificate's CA is not on this host. Nothing is changed then.
+pub fn add_host(config: &Config, directory: &CaDirectory, host: &str) -> Result<bool> {
+    if Certificate::read(&config.certificate)?.covers(host) {
+        return Ok(false);
+    }
+    reissue(config, directory, Some(host)).with_context(|| {
+        format!(
+            "could not add {host} to the certificate {}; install a certificate that includes this name, or obtain the \
+             CA key with `synapsedb cert share`",
+            config.certificate.display()
+        )
+    })?;
+    Ok(true)
+}
+
 fn warnings(handle: &Handle) -> Vec<String> {
     let left = handle.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
     if left >= EXPIRY_WARNING {
         return Vec::new();
     }
     vec![format!(
-        "the certificate {} expires in {} days, and the CA key is not on this host: issue a new certificate on the \
-         host that has the CA key (synapsedb cert issue), and copy its files here; the agent reloads them \
-         automatically",
-        handle.files.0.display(),
+        "the certificate {} expires in {} days, and this host cannot renew it: run `synapsedb cert share` on a host \
+         that has the CA key, or replace the file; the agent reloads it automatically",
+        handle.source.config.certificate.display(),
         left.as_secs() / DAY.as_secs()
     )]
 }
 
-async fn run(
-    handle: Handle,
-    config: Config,
-    identity: Identity,
-    authority: PathBuf,
-    stop: Shutdown,
-) -> Result<()> {
-    let mut known = content(&config);
+async fn run(handle: Handle, directory: CaDirectory, mut loaded: Contents) {
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(EVERY) => {}
-        }
-        let left = handle.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-        if left < RENEWED_WITHIN && authority.join(authority::CA_KEY).exists() {
-            match renew(&config, &identity, &authority) {
-                Ok(()) => tracing::info!("renewed the certificate of this node"),
-                Err(error) => tracing::warn!(
-                    "could not renew the certificate of this node, which expires soon: {error:#}"
-                ),
-            }
-        }
-        let now = content(&config);
-        if now == known {
-            continue;
-        }
-        // Files that are being exchanged fit together again the next time.
-        match read(&config, &identity) {
-            Ok(read) => {
-                tracing::info!("reloaded the certificates");
-                handle.current.store(read.into());
-                known = now;
-            }
-            Err(error) => tracing::warn!(
-                "could not reload the changed certificates; the previous ones remain in use: {error:#}"
-            ),
-        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (handle, directory) = (handle.clone(), directory.clone());
+        let check = move || {
+            renew_if_due(&handle.source.config, &directory);
+            reload_if_changed(&handle, loaded)
+        };
+        loaded = tokio::task::spawn_blocking(check).await.unwrap_or_default();
     }
 }
 
-/// The files as they are.
-fn content(config: &Config) -> [Option<Vec<u8>>; 3] {
+/// Returns the contents that are in use afterwards.
+fn reload_if_changed(handle: &Handle, loaded: Contents) -> Contents {
+    let current = contents(&handle.source.config);
+    if current != loaded {
+        // Files that are being replaced match again at the next check.
+        if let Err(error) = handle.reload() {
+            tracing::warn!(
+                "could not reload the changed certificates; the previous ones remain in use: {error:#}"
+            );
+            return loaded;
+        }
+        tracing::info!("reloaded the certificates");
+    }
+    current
+}
+
+fn contents(config: &Config) -> Contents {
     [&config.ca, &config.certificate, &config.key].map(|file| std::fs::read(file).ok())
 }
 
-/// Issues another certificate with the names of the present one.
-fn renew(config: &Config, identity: &Identity, authority: &Path) -> Result<()> {
-    let directory =
-        config.certificate.parent().context("the certificate path has no parent directory")?;
-    let hosts = hosts(&config.certificate)?;
-    let (cluster, node) = (identity.cluster_id, identity.node);
-    authority::issue(authority, directory, cluster, node, &hosts, RENEWED_FOR)
-}
-
-/// The names and addresses of a certificate by which SQL clients reach the node.
-fn hosts(file: &Path) -> Result<Vec<String>> {
-    use x509_parser::extensions::GeneralName;
-    use x509_parser::prelude::{FromDer as _, X509Certificate};
-    let chain = read_certificates(file)?;
-    let leaf = chain.first().context("the file contains no certificate")?;
-    let (_, parsed) = X509Certificate::from_der(leaf).context("invalid X.509 certificate")?;
-    let names = parsed.subject_alternative_name().context("invalid subject alternative names")?;
-    let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
-    let host = |name: &GeneralName<'_>| match name {
-        GeneralName::DNSName(name) if !name.ends_with(".synapsedb") => Some((*name).to_owned()),
-        GeneralName::IPAddress(bytes) => match bytes.len() {
-            4 => Some(std::net::IpAddr::from(<[u8; 4]>::try_from(*bytes).ok()?).to_string()),
-            _ => Some(std::net::IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?).to_string()),
-        },
-        _ => None,
-    };
-    Ok(names.iter().filter_map(host).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use synapsedb_core::ids::{Incarnation, NodeId};
-    use time::OffsetDateTime;
-    use uuid::Uuid;
-
-    use super::*;
-
-    #[test]
-    fn a_certificate_that_ends_soon_is_issued_anew_with_its_names() {
-        let dir = tempfile::tempdir().unwrap();
-        let (ca, own) = (dir.path().join("ca"), dir.path().join("tls"));
-        let (cluster_id, node) = (Uuid::from_u128(7), NodeId::new(2).unwrap());
-        authority::create_ca(&ca, "test", cluster_id).unwrap();
-        let now = OffsetDateTime::now_utc();
-        let soon = authority::Validity { not_before: now - DAY, not_after: now + 3 * DAY };
-        let names = ["db.example".to_owned(), "10.0.0.7".to_owned()];
-        authority::issue_for(&ca, &own, cluster_id, node, &names, soon).unwrap();
-        let identity = Identity {
-            cluster_id,
-            node,
-            uuid: Uuid::from_u128(1),
-            incarnation: Incarnation::FIRST,
-            restored: None,
-        };
-        let config = Config::in_directory(&own);
-        let handle = super::super::load(&config, &identity).unwrap();
-        assert_eq!(warnings(&handle).len(), 1);
-        renew(&config, &identity, &ca).unwrap();
-        handle.current.store(read(&config, &identity).unwrap().into());
-        assert_eq!(warnings(&handle), Vec::<String>::new());
-        let kept = hosts(&config.certificate).unwrap();
-        assert!(names.iter().all(|name| kept.contains(name)), "{kept:?}");
+fn renew_if_due(config: &Config, directory: &CaDirectory) {
+    if Certificate::read(&config.certificate).is_ok_and(|it| it.days_left() < RENEWAL_DAYS)
+        && directory.issuer_of(&config.certificate).is_ok()
+        && let Err(error) = reissue(config, directory, None)
+    {
+        tracing::warn!("could not renew the certificate of this node: {error:#}");
     }
+}
+
+/// Retains the key, the names and any intermediate certificates.
+fn reissue(config: &Config, directory: &CaDirectory, host: Option<&str>) -> Result<()> {
+    let _lock = directory.lock()?;
+    let authority = directory.issuer_of(&config.certificate)?;
+    let (chain, key) = (Certificate::read_all(&config.certificate)?, read_key_pair(&config.key)?);
+    let (old, intermediates) = chain.split_first().context("the file has no certificate")?;
+    ensure!(old.has_key(&key), "the key {} belongs to another certificate", config.key.display());
+    let mut names = old.names();
+    names.extend(host.map(str::to_owned));
+    let days = u32::try_from(old.days_left()).unwrap_or(0).max(VALID_DAYS);
+    let mut text = authority.sign(names, &key, Validity::days(days))?;
+    text.extend(intermediates.iter().map(Certificate::pem));
+    write_atomic(&config.certificate, text.as_bytes(), PUBLIC)?;
+    let entry = Entry::new("certificate renewed").field("ca", authority.certificate.fingerprint());
+    entry.optional("host", host).log();
+    Ok(())
 }

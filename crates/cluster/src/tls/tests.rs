@@ -1,8 +1,9 @@
-//! Tests of certificate validation at load time and of datagram authentication.
+//! Tests of certificate validation, renewal and rotation, and of datagram authentication.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 
+use synapsedb_core::certificates::Phase;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use time::{Duration, OffsetDateTime};
 use uuid::Uuid;
@@ -121,6 +122,65 @@ fn an_authority_is_never_replaced_and_keys_are_private() {
         let mode = std::fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, 0o600, "{}", file.display());
     }
+}
+
+/// A node whose certificate, from the CA in `ca`, has expired.
+fn expired_node(root: &Path) -> (Config, Identity, CaDirectory) {
+    let (ca, out, cluster_id) = (root.join("ca"), root.join("tls"), Uuid::new_v4());
+    authority::create_ca(&ca, "test", cluster_id).unwrap();
+    let now = OffsetDateTime::now_utc();
+    let past = Validity { not_before: now - Duration::days(2), not_after: now - Duration::days(1) };
+    let names = ["db.example".to_owned(), "10.0.0.7".to_owned()];
+    authority::issue_for(&ca, &out, cluster_id, node(1), &names, past).unwrap();
+    (Config::in_directory(&out), identity(cluster_id, 1), CaDirectory(ca))
+}
+
+fn contents(config: &Config) -> [String; 4] {
+    let files = [&config.certificate, &config.key, &config.ca, &config.gossip_key];
+    files.map(|file| std::fs::read_to_string(file).unwrap())
+}
+
+#[test]
+fn renewal_replaces_only_a_certificate_of_the_local_ca_and_preserves_its_names() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    let (before, other) = (contents(&config), CaDirectory(root.path().join("other")));
+    authority::create_ca(&other.0, "test", identity.cluster_id).unwrap();
+    renew_and_load(&config, &identity, &other).unwrap_err();
+    add_host(&config, &other, "new.example").unwrap_err();
+    assert_eq!(contents(&config), before);
+
+    renew_and_load(&config, &identity, &directory).unwrap();
+    assert!(add_host(&config, &directory, "new.example").unwrap());
+    for host in ["db.example", "10.0.0.7", "new.example"] {
+        assert!(!add_host(&config, &directory, host).unwrap(), "{host}");
+    }
+    assert_eq!(contents(&config)[1..], before[1..]);
+}
+
+#[test]
+fn rotation_survives_a_crash_between_certificate_and_key_and_retains_external_cas() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    let generate = |cluster_id| authority::Authority::generate("test", cluster_id).unwrap();
+    let (new, external) = (generate(identity.cluster_id), generate(Uuid::new_v4()).certificate);
+    let [old_certificate, old_key, old_ca, _] = contents(&config);
+    std::fs::write(&config.ca, old_ca + external.pem()).unwrap();
+    let complete =
+        |phase| complete_phase(&config, &directory, identity.cluster_id, &new, phase).unwrap();
+    for has_written_certificate in [false, true] {
+        complete(Phase::Reissue);
+        std::fs::rename(&config.key, config.key.with_extension("next-key")).unwrap();
+        std::fs::write(&config.key, &old_key).unwrap();
+        if !has_written_certificate {
+            std::fs::write(&config.certificate, &old_certificate).unwrap();
+        }
+        renew_and_load(&config, &identity, &directory).unwrap();
+        assert_eq!(contents(&config)[1] != old_key, has_written_certificate);
+    }
+    complete(Phase::Retire);
+    assert_eq!(contents(&config)[2], [external.pem(), new.certificate.pem()].concat());
+    assert_eq!(directory.shared().unwrap().key_pem(), new.key_pem());
 }
 
 #[test]

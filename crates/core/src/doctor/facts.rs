@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::certificates::CertificateStatus;
 use crate::configuration::Rollback;
 use crate::ids::NodeId;
 use crate::zone::Zone;
@@ -21,6 +22,8 @@ pub struct ClusterFacts {
     pub zones: BTreeMap<NodeId, Option<Zone>>,
     /// Whether automatic failover is paused.
     pub paused: bool,
+    /// Whether a rotation of the CA is unfinished.
+    pub rotates_ca: bool,
     /// The automatic rollback that changed the configuration last.
     pub rollback: Option<Rollback>,
 }
@@ -33,6 +36,8 @@ pub struct NodeFacts {
     pub development: bool,
     /// `tls.required`.
     pub tls_required: bool,
+    /// The certificates. Agents of earlier releases do not report them.
+    pub certificates: Option<CertificateStatus>,
     /// Whether commits at the write endpoint wait for a quorum.
     pub synchronous: bool,
     /// Whether `router.without_majority` permits writes.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::facts::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts, XidAges};
+use crate::certificates::CertificateStatus;
 use crate::ids::NodeId;
 use Severity::{Critical, Warning};
 
@@ -14,6 +15,9 @@ const SPARE_CONNECTIONS: u64 = 40;
 const SPARE_FILES: u64 = 1_024;
 /// PostgreSQL refuses to write at a transaction ID age of about 2.1 billion.
 const XID_AGE_CRITICAL: i64 = 1_500_000_000;
+/// Distributing a new CA to all clients can take months.
+const CA_WARNING_DAYS: i64 = 180;
+const CA_CRITICAL_DAYS: i64 = 30;
 
 /// The urgency of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -64,6 +68,9 @@ pub fn examine(cluster: &ClusterFacts) -> Vec<Finding> {
     for (id, node) in &cluster.nodes {
         report.node = Some(*id);
         report.security(node);
+        if let Some(status) = &node.certificates {
+            report.certificates(status);
+        }
         report.backups(&node.backup);
         report.configuration(node);
         report.host(*id, node);
@@ -133,6 +140,31 @@ impl Report<'_> {
     fn memory_mb(&self, server: &ServerFacts) -> Option<u64> {
         let share = server.host_memory_mb? / self.servers_on_host(server);
         Some(share.min(server.memory_limit_mb.unwrap_or(u64::MAX)))
+    }
+
+    fn certificates(&mut self, status: &CertificateStatus) {
+        let days = status.ca_days_left;
+        if days < CA_WARNING_DAYS {
+            let severity = if days < CA_CRITICAL_DAYS { Critical } else { Warning };
+            let message = match days {
+                ..0 => "the CA has expired".to_owned(),
+                _ => format!("the CA expires in {days} days"),
+            };
+            let command = match status.is_external {
+                true => "synapsedb cert status  # and replace the CA; see docs/certificates.md",
+                false => "synapsedb cert rotate",
+            };
+            self.add(severity, "certificates", &message, command);
+        }
+        if self.cluster.rotates_ca {
+            let command = "synapsedb cert rotate --finish  # when all clients trust the new CA";
+            self.add(Warning, "certificates", "a rotation of the CA is unfinished", command);
+        } else if !status.is_external && !status.has_ca_key() {
+            let message =
+                "the host lacks the CA key, so it can neither renew nor issue certificates";
+            let command = "synapsedb cert share  # on a host with the key; if it is lost: synapsedb cert rotate";
+            self.add(Warning, "certificates", message, command);
+        }
     }
 
     fn whole_cluster(&mut self) {
@@ -460,6 +492,20 @@ fn set(arguments: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn an_expiring_ca_and_a_missing_ca_key_are_reported() {
+        let severities = |ca_days_left, is_external| {
+            let mut cluster = production();
+            let status = CertificateStatus { ca_days_left, is_external, ..Default::default() };
+            cluster.nodes.values_mut().for_each(|node| node.certificates = Some(status.clone()));
+            let findings = examine(&cluster).into_iter().filter(|it| it.check == "certificates");
+            findings.map(|finding| finding.severity).collect::<Vec<_>>()
+        };
+        assert!(severities(180, true).is_empty());
+        assert_eq!(severities(179, true), [Warning]);
+        assert_eq!(severities(-1, false), [Critical, Warning]);
+    }
 
     /// Three hosts with the production settings of the deployment guide.
     fn production() -> ClusterFacts {

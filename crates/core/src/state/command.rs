@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Addresses, Level, Maintenance, Refusal};
+use crate::certificates::Rotation;
 use crate::configuration::Configuration;
 use crate::database::{self, DatabaseId, DatabasePositions};
 use crate::ids::{Epoch, Incarnation, NodeId};
@@ -169,6 +170,20 @@ pub enum Command {
         /// The values of its configuration.
         labels: crate::zone::Labels,
     },
+    /// Reserves a node ID for a join token.
+    ReserveNodeId {
+        /// The host that needs an ID, unless it has one; `None` only records `earlier`.
+        host: Option<String>,
+        /// The IDs that the proposer's host has assigned before, each with its host.
+        earlier: BTreeMap<NodeId, String>,
+    },
+    /// Begins, advances or ends a rotation of the CA, unless another change has come first.
+    RotateCa {
+        /// The rotation that the proposer knew.
+        expected: Option<Rotation>,
+        /// Its replacement.
+        next: Option<Rotation>,
+    },
 }
 
 impl Command {
@@ -192,6 +207,7 @@ impl Command {
             Self::SetGap { .. } => Level::GAPS,
             Self::SetSuspicion { .. } | Self::SetLabels { .. } => Level::CONTAINMENT,
             Self::SwitchPrimary { .. } => Level::CONTAINMENT,
+            Self::ReserveNodeId { .. } | Self::RotateCa { .. } => Level::CONTAINMENT,
             Self::Database(..) => Level::TERMS,
             Self::GrantDdlLock { .. } | Self::Configure { .. } => Level::TERMS,
             Self::Job(_) | Self::Shards { .. } => Level::TERMS,

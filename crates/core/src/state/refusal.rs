@@ -121,6 +121,12 @@ pub enum Refusal {
          replace the data of a member"
     )]
     NodeIdsExhausted,
+    /// A new node would lack one of the CAs.
+    #[error(
+        "cannot add a node while the CA is being rotated. Nothing was changed. Run `synapsedb cert rotate --finish` \
+         first"
+    )]
+    CaRotation,
     /// A fenced node is never the primary.
     #[error(
         "node {node} is fenced. Nothing was changed. Run `synapsedb node resume {node}` to return it to service"

@@ -17,11 +17,13 @@ use time::format_description::well_known::Rfc3339;
 use super::{DataDir, eprint_line, owner};
 
 /// The commands that use the cluster's files, secrets or processes directly.
-const COMMANDS: [&str; 20] = [
+const COMMANDS: &[&str] = &[
     "backup drill",
     "backup dump",
     "backup expire",
     "backup extract",
+    "cert rotate",
+    "cert share",
     "down",
     "drop-sample",
     "import",

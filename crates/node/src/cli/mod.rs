@@ -162,7 +162,7 @@ enum Command {
     Config(config::Command),
     /// Check the cluster against the recommendations for production
     Doctor(output::Options),
-    /// Create certificates
+    /// Show and issue certificates, share the CA key, and rotate the CA
     #[command(subcommand)]
     Cert(cert::Command),
     /// Run the supervisor of a cluster, as `up --detach` does

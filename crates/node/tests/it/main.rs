@@ -10,6 +10,7 @@ mod audit;
 mod backup;
 mod bad_input;
 mod causality;
+mod certificates;
 mod change_capture;
 mod chaos;
 mod cli;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use synapsedb_backup::store::Store;
 use synapsedb_cluster::postgres;
 use synapsedb_cluster::raft::ProposeError;
+use synapsedb_cluster::tls::clients::Files;
 use synapsedb_core::configuration::{Configuration, Settings, differing, key};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{Command, Outcome};
@@ -253,6 +254,11 @@ fn check_changed_keys(mut config: AgentConfig, keys: &BTreeSet<String>) -> Resul
             "{key}: file {} does not exist; copy it to every host first",
             path.display()
         );
+    }
+    if let Some((certificate, key)) = config.router.endpoint_certificate()
+        && (keys.contains("router.tls_cert_file") || keys.contains("router.tls_key_file"))
+    {
+        Files { certificate, key, authority: None, revoked: None }.load()?;
     }
     if keys.iter().any(|key| key::locates_backups(key)) {
         let store = config.backup.store.trim().trim_start_matches("file://");

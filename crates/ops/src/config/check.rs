@@ -225,6 +225,11 @@ impl Validator<'_, '_> {
                         certificate is requested";
             self.refuse("router.tls_client_crl_file", text);
         }
+        match (nobody(&config.tls_cert_file), nobody(&config.tls_key_file)) {
+            (false, true) => self.refuse("router.tls_cert_file", "needs router.tls_key_file"),
+            (true, false) => self.refuse("router.tls_key_file", "needs router.tls_cert_file"),
+            _ => {}
+        }
         self.within("router.keepalive_ms", config.keepalive_ms, 1_000, 3_600_000);
         self.within("router.tls_reload_interval_ms", config.tls_reload_interval_ms, 10, 3_600_000);
         for (index, rule) in config.pools.iter().enumerate() {

@@ -269,6 +269,8 @@ impl AgentConfig {
             ("backup.key_file", self.backup.key_file.as_mut()),
             ("backup.s3_key_file", self.backup.s3_key_file.as_mut()),
             ("router.server_tls_ca_file", Some(&mut self.router.server_tls_ca_file)),
+            ("router.tls_cert_file", Some(&mut self.router.tls_cert_file)),
+            ("router.tls_key_file", Some(&mut self.router.tls_key_file)),
             ("router.tls_client_ca_file", Some(&mut self.router.tls_client_ca_file)),
             ("router.tls_client_crl_file", Some(&mut self.router.tls_client_crl_file)),
         ];
@@ -284,6 +286,11 @@ impl AgentConfig {
     /// Reads the configuration of the first node on this host.
     pub fn of_host(cluster: &crate::layout::Cluster) -> anyhow::Result<Self> {
         Self::of_node(&cluster.node_dir(cluster.first_here()?.id))
+    }
+
+    /// The directory of the CA key on this node's host.
+    pub fn ca_dir(&self) -> tls::CaDirectory {
+        tls::CaDirectory(self.node.data_dir.with_file_name("ca"))
     }
 
     /// Opens this cluster's backups.

@@ -45,6 +45,7 @@ pub(super) async fn of_cluster(agent: &Arc<Agent>, warnings: Warnings) -> Cluste
     let state = agent.cluster.raft.state();
     let rollback = state.configuration.rollback.clone();
     let mut facts = ClusterFacts { paused: state.paused, rollback, ..ClusterFacts::default() };
+    facts.rotates_ca = state.ca_rotation.is_some();
     for (node, _) in state.present().filter(|(_, member)| !member.is_unfinished_join()) {
         facts.zones.insert(node, state.zone(node).cloned());
     }
@@ -84,7 +85,10 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
     let disk =
         agent.blocking(|agent| Ok(rustix::fs::statvfs(&agent.running().node.data_dir)?)).await.ok();
     let retained = agent.blocking(|agent| Ok(crate::retained::existing(&agent.running()))).await;
+    let (directory, files, cluster_id) = (config.ca_dir(), config.tls.clone(), config.cluster.id);
+    let certificates = agent.blocking(move |_| directory.status(&files, cluster_id)).await.ok();
     Ok(NodeFacts {
+        certificates,
         development: config.node.development,
         tls_required: config.tls.required,
         synchronous: durability.class != Class::Local || durability.endpoint_class != Class::Local,

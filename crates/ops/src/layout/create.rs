@@ -1,15 +1,17 @@
 //! Creates a cluster directory, or completes one whose creation was interrupted.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use rand::RngCore as _;
 use synapsedb_cluster::os::files::{
     clear_partial, make_dir, publish_dir, write_atomic, write_json,
 };
 use synapsedb_cluster::postgres::{self, OsUser};
-use synapsedb_cluster::tls::authority;
+use synapsedb_cluster::tls::CaDirectory;
+use synapsedb_cluster::tls::authority::{self, CERTIFICATE_DAYS};
 use synapsedb_core::configuration::Configuration;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use uuid::Uuid;
@@ -20,8 +22,8 @@ use super::{CLUSTER_FILE, Cluster, FORMAT, Host, Identity, Node, Options, agent_
 /// The longest path of a unix socket that the kernel takes, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// How long the certificates of a cluster on one machine hold.
-pub(super) const CERTIFICATE_DAYS: u32 = 3650;
+/// The contents of a new node's directory `tls`, by file name.
+pub type TlsFiles = BTreeMap<String, String>;
 
 /// Makes the cluster's directory, finishes one that was interrupted, or reads one that is complete; nothing is started.
 ///
@@ -255,10 +257,19 @@ fn create_authority(cluster: &Cluster) -> Result<()> {
     clear_partial(&partial)?;
     make_dir(&partial, 0o700)?;
     authority::create_ca(&partial, &cluster.name, cluster.cluster_id)?;
+    CaDirectory(partial.clone()).share()?;
     publish_dir(&partial, &dir)
 }
 
-pub(super) fn create_node(cluster: &Cluster, node: &Node) -> Result<()> {
+pub(super) fn write_tls_files(dir: &Path, files: &TlsFiles) -> Result<()> {
+    for (name, text) in files {
+        ensure!(!name.contains('/') && !name.starts_with('.'), "the token is corrupt");
+        write_atomic(&dir.join(name), text.as_bytes(), 0o600)?;
+    }
+    Ok(())
+}
+
+fn create_node(cluster: &Cluster, node: &Node) -> Result<()> {
     let ca = cluster.data.join("ca");
     let hosts: Vec<String> = node.host.iter().map(|host| host.agent.clone()).collect();
     create_node_with(cluster, node, |tls| {

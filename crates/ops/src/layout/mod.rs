@@ -20,15 +20,16 @@ use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::write_json;
+use synapsedb_cluster::tls::CaDirectory;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 
-pub use create::init;
+pub use create::{TlsFiles, init};
 pub use hosts::{Host, InvalidHost};
 pub use labels::LabelOptions;
 pub use node_files::{identity, prepare_node, save, write_bin_dir, write_identity, write_members};
 pub use ports::Ports;
-pub use token::{AcceptedToken, accept_token, create_token};
+pub use token::{AcceptedToken, accept_token, assigned_ids, create_token, record_assigned_id};
 
 /// The name of the file that makes a directory a cluster's.
 pub const CLUSTER_FILE: &str = "cluster.json";
@@ -184,6 +185,11 @@ impl Cluster {
     /// Whether each node has a host for itself, where somebody else starts its agent.
     pub fn is_spread(&self) -> bool {
         self.nodes.iter().any(|node| node.host.is_some())
+    }
+
+    /// The directory of the CA key on this host.
+    pub fn ca_dir(&self) -> CaDirectory {
+        CaDirectory(self.data.join("ca"))
     }
 
     /// The directory of a node.

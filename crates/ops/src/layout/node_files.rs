@@ -5,7 +5,7 @@ use synapsedb_cluster::os::files::{write_atomic, write_json};
 use synapsedb_cluster::os::pid_file;
 use synapsedb_core::ids::{Incarnation, NodeId};
 
-use super::create::{create_node, socket_dir};
+use super::create::{TlsFiles, create_node_with, socket_dir, write_tls_files};
 use super::{CLUSTER_FILE, Cluster, Identity, Node, agent_toml, ports};
 
 /// Makes the directory of another node, with the agent's password of `source`, whose server it will be a copy of.
@@ -13,7 +13,12 @@ use super::{CLUSTER_FILE, Cluster, Identity, Node, agent_toml, ports};
 ///
 /// # Errors
 /// A port is taken, or the disk refuses.
-pub fn prepare_node(cluster: &Cluster, id: NodeId, source: NodeId) -> Result<Cluster> {
+pub fn prepare_node(
+    cluster: &Cluster,
+    id: NodeId,
+    source: NodeId,
+    tls_files: impl FnOnce() -> Result<TlsFiles>,
+) -> Result<Cluster> {
     if cluster.is_spread() {
         bail!(
             "cannot add a local node to the multi-host cluster in {}. Nothing was changed. Create a token with \
@@ -59,7 +64,7 @@ pub fn prepare_node(cluster: &Cluster, id: NodeId, source: NodeId) -> Result<Clu
     let mut grown = cluster.clone();
     grown.nodes.retain(|known| known.id != id);
     grown.nodes.push(node.clone());
-    create_node(&grown, &node)?;
+    create_node_with(&grown, &node, |tls| write_tls_files(tls, &tls_files()?))?;
     let password = cluster.node_dir(source).join("secrets/agent.password");
     let password = std::fs::read(&password)
         .with_context(|| format!("could not read {}", password.display()))?;

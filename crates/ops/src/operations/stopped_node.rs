@@ -80,7 +80,7 @@ fn serve(local: &LocalNode) -> Result<(Shutdown, JoinHandle<Result<()>>)> {
             )
             .with_readiness_check("operation", activity),
     );
-    let tls = synapsedb_cluster::tls::load(&config.tls, &identity).ok();
+    let tls = synapsedb_cluster::tls::renew_and_load(&config.tls, &identity, &config.ca_dir()).ok();
     let surface = components.take_api_surface();
     components.add(http::new(
         config.http.clone(),

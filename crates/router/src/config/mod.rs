@@ -120,6 +120,10 @@ pub struct Config {
     pub tls_client_ca_file: PathBuf,
     /// The lists (PEM) of clients' certificates that their authorities have revoked; empty for none.
     pub tls_client_crl_file: PathBuf,
+    /// The certificate chain (PEM) that the endpoints present; empty for the node certificate.
+    pub tls_cert_file: PathBuf,
+    /// The private key (PEM) of `tls_cert_file`.
+    pub tls_key_file: PathBuf,
     /// How often it is looked whether the files of certificates have changed.
     pub tls_reload_interval_ms: u64,
     /// Which roles the holder of a certificate may be, beside the one that it names.
@@ -178,6 +182,8 @@ impl Default for Config {
             client_certificates: ClientCertificates::Off,
             tls_client_ca_file: PathBuf::new(),
             tls_client_crl_file: PathBuf::new(),
+            tls_cert_file: PathBuf::new(),
+            tls_key_file: PathBuf::new(),
             tls_reload_interval_ms: 5_000,
             certificate_roles: Vec::new(),
             keepalive_ms: 10_000,
@@ -194,6 +200,12 @@ impl Config {
                 Some(&self.tls_client_ca_file)
             }
         }
+    }
+
+    /// The certificate and the key of the endpoints, unless they present the node certificate.
+    pub fn endpoint_certificate(&self) -> Option<(PathBuf, PathBuf)> {
+        let is_set = !self.tls_cert_file.as_os_str().is_empty();
+        is_set.then(|| (self.tls_cert_file.clone(), self.tls_key_file.clone()))
     }
 
     /// The file of the clients' certificates that are revoked, if there is one.

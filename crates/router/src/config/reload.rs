@@ -22,7 +22,7 @@ pub type ConfigLoader = Box<dyn Fn() -> Result<(Config, Vec<String>)> + Send + S
 pub(crate) type CachedConfig = Cache<Arc<ArcSwap<Config>>, Arc<Config>>;
 
 /// What was used when the router was made: for another value the agent must be started anew.
-const FIXED: [&str; 12] = [
+const FIXED: [&str; 14] = [
     "client_certificates",
     "keepalive_ms",
     "read_listen",
@@ -30,8 +30,10 @@ const FIXED: [&str; 12] = [
     "server_tls_ca_file",
     "split_listen",
     "split_texts_max",
+    "tls_cert_file",
     "tls_client_ca_file",
     "tls_client_crl_file",
+    "tls_key_file",
     "tls_reload_interval_ms",
     "workers",
     "write_listen",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use arc_swap::ArcSwap;
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 use synapsedb_cluster::{peers, tls};
@@ -43,7 +44,7 @@ pub(crate) struct Address {
 /// Opens connections to servers.
 pub(crate) struct Dialer {
     mode: ServerTls,
-    connector: TlsConnector,
+    roots: Arc<ArcSwap<RootCertStore>>,
     keepalive_ms: u64,
     /// This node and its attached server, if `postgres.url` is stricter than `mode`.
     attached: Option<(NodeId, synapsedb_pg::Config)>,
@@ -58,16 +59,16 @@ impl Dialer {
     ///
     /// # Errors
     /// The file of the authorities cannot be used; names it.
-    pub(crate) fn new(config: &Config, roots: Arc<RootCertStore>) -> Result<Self> {
+    pub(crate) fn new(config: &Config, roots: Arc<ArcSwap<RootCertStore>>) -> Result<Self> {
         let (mode, file) = (config.server_tls.ssl_mode(), &config.server_tls_ca_file);
         let roots = if mode < SslMode::VerifyCa || file.as_os_str().is_empty() {
             roots
         } else {
-            tls::authorities(file).context("router.server_tls_ca_file")?
+            Arc::new(ArcSwap::new(tls::authorities(file).context("router.server_tls_ca_file")?))
         };
         Ok(Self {
             mode: config.server_tls,
-            connector: TlsConnector::from(Arc::new(client_config(mode, roots))),
+            roots,
             keepalive_ms: config.keepalive_ms,
             attached: None,
             requiring: None,
@@ -96,6 +97,11 @@ impl Dialer {
             });
         }
         Arc::new(self)
+    }
+
+    /// Uses the CAs that are trusted now, which a rotation changes.
+    fn connector(&self) -> TlsConnector {
+        TlsConnector::from(Arc::new(client_config(self.mode.ssl_mode(), self.roots.load_full())))
     }
 
     /// Connects, and does the handshake of TLS if there is to be one.
@@ -131,7 +137,7 @@ impl Dialer {
                         )
                     })
                 }
-                _ => encrypt(&self.connector, host_of(&address.tcp), stream)
+                _ => encrypt(&self.connector(), host_of(&address.tcp), stream)
                     .await
                     .map_err(|error| io::Error::new(error.kind(), self.failed(&error))),
             },

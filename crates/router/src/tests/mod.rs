@@ -109,7 +109,7 @@ fn start_with(
         shards: None,
         raft: None,
         tls: Some(files.clone()),
-        authorities: tls::authorities(cluster.file.path()).unwrap(),
+        authorities: Arc::new(tls::authorities(cluster.file.path()).unwrap().into()),
         read_again: Box::new(move || {
             let read = read.lock().clone().map_err(anyhow::Error::msg)?;
             Ok((read, Vec::new()))

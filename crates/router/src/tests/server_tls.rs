@@ -167,7 +167,7 @@ async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_i
     let missing = Config { server_tls_ca_file: "/nowhere/ca.crt".into(), ..config() };
     let strict = Config { server_tls: ServerTls::VerifyFull, ..missing };
     let roots = Arc::new(RootCertStore::empty());
-    let error = dial::Dialer::new(&strict, roots).err().unwrap();
+    let error = dial::Dialer::new(&strict, Arc::new(roots.into())).err().unwrap();
     let text = format!("{error:#}");
     assert!(text.contains("router.server_tls_ca_file") && text.contains("/nowhere/ca.crt"));
 }

@@ -28,6 +28,9 @@ pub(in crate::cli) struct Arguments {
     /// With --token: do not start the node, so that systemd or a container can run `synapsedb up`
     #[arg(long, requires = "token")]
     no_start: bool,
+    /// Certificate that a CA has issued for the signing request of an earlier run
+    #[arg(long, value_name = "FILE")]
+    certificate: Option<PathBuf>,
     /// Zone of the new node
     #[arg(long, value_name = "NAME")]
     zone: Option<Zone>,
@@ -46,7 +49,12 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         zones: arguments.zone.iter().cloned().collect(),
         priorities: arguments.priority.into_iter().collect(),
     };
-    let join = Join { labels, store: arguments.stored.config()?, timeout: arguments.timeout.get() };
+    let join = Join {
+        labels,
+        certificate: arguments.certificate.clone(),
+        store: arguments.stored.config()?,
+        timeout: arguments.timeout.get(),
+    };
     let token = arguments.token.as_deref().map(read).transpose()?;
     let start = (!arguments.no_start).then_some(|cluster: &Cluster| up::detach(cluster).map(drop));
     print_line(Progress::during("Contacting the cluster", |progress| match token {

@@ -32,5 +32,11 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
          deleted.",
         cluster.node_dir(id).display()
     ));
+    if cluster.is_spread() {
+        print_line(
+            "Its host might still have the CA key. Unless its disk has been erased, block its network access and run \
+             `synapsedb cert rotate`.",
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,0 +1,119 @@
+//! Fetches the shared CA key, completes the phases of a rotation on this node, and warns of expiring certificates.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use synapsedb_cluster::audit::Entry;
+use synapsedb_cluster::tls::{self, Certificate};
+use synapsedb_core::certificates::{Phase, Rotation};
+use synapsedb_core::state::ClusterState;
+
+use super::agent::Agent;
+
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The interval of retries after a change of the cluster state, which the other members might not have applied yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The router and the server load a new node certificate within this time, also a server in another container.
+const RELOAD_TIME: Duration = Duration::from_secs(15);
+const WARNING_DAYS: i64 = 14;
+
+pub(super) async fn run(agent: Arc<Agent>) {
+    let (node, mut states) = (agent.cluster.identity.node, agent.cluster.raft.watch());
+    let input = |state: &ClusterState| (state.active(node).is_some(), state.ca_rotation.clone());
+    let mut changed_at = Instant::now();
+    loop {
+        // A node that replays the log must not repeat the phases of earlier rotations.
+        let is_current = agent.cluster.raft.has_current_state();
+        let seen = input(&agent.cluster.raft.state());
+        let done = match &seen {
+            (_, Some(rotation)) if is_current => complete(&agent, rotation).await.map(|()| true),
+            (true, None) if is_current => fetch_shared_key(&agent).await,
+            _ => Ok(false),
+        };
+        record_error(&agent, done.as_ref().err());
+        if let Ok(warnings) = agent.blocking(expiry_warnings).await {
+            *agent.warnings.lock() = warnings;
+        }
+        let retries = !matches!(done, Ok(true)) && changed_at.elapsed() < INTERVAL;
+        let changed = async { states.wait_for(|state| input(state) != seen).await.is_ok() };
+        tokio::select! {
+            true = changed => changed_at = Instant::now(),
+            () = tokio::time::sleep(if retries { RETRY_INTERVAL } else { INTERVAL }) => {}
+        }
+    }
+}
+
+fn record_error(agent: &Agent, error: Option<&anyhow::Error>) {
+    let error = error.map(|error| format!("{error:#}"));
+    let previous = std::mem::replace(&mut *agent.error.lock(), error.clone());
+    if let Some(error) = error.filter(|error| previous.as_ref() != Some(error)) {
+        tracing::warn!("could not update the CA files of this node: {error}");
+    }
+}
+
+/// Returns whether nothing remains to be fetched.
+async fn fetch_shared_key(agent: &Arc<Agent>) -> Result<bool> {
+    let missing = agent.blocking(|agent| {
+        let ca = agent.files.issuing_ca()?;
+        let installed = agent.directory.issuer_of(&agent.files.certificate).is_ok();
+        Ok((!installed && agent.directory.accepts_key()).then_some(ca))
+    });
+    let Some(ca) = missing.await? else { return Ok(true) };
+    let Some(authority) = agent.fetch_key(&ca).await else { return Ok(false) };
+    let cluster_id = agent.cluster.identity.cluster_id;
+    agent
+        .blocking(move |agent| agent.directory.install(&authority, &agent.files, cluster_id))
+        .await?;
+    Ok(true)
+}
+
+async fn complete(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
+    let (phase, cluster_id) = (rotation.phase, agent.cluster.identity.cluster_id);
+    let completed = Some((rotation.fingerprint.clone(), phase));
+    if *agent.completed.lock() == completed {
+        return Ok(());
+    }
+    let ca = Certificate::from_pem(&rotation.certificate)?;
+    let wanted = ca.clone();
+    let stored = agent.blocking(move |agent| Ok(agent.directory.find(&wanted))).await?;
+    let is_stored = stored.is_some();
+    let new = match stored {
+        Some(new) => new,
+        None => agent.fetch_key(&ca).await.context("could not fetch the key of the new CA")?,
+    };
+    let change = move |agent: &Agent| {
+        if !is_stored {
+            agent.directory.store_pending(&new)?;
+        }
+        tls::complete_phase(&agent.files, &agent.directory, cluster_id, &new, phase)?;
+        agent.cluster.tls.reload()
+    };
+    agent.blocking(change).await?;
+    record_error(agent, None);
+    let name = format!("{phase:?}").to_lowercase();
+    Entry::new("ca rotation").field("phase", name).field("ca", &rotation.fingerprint).log();
+    if phase == Phase::Reissue {
+        tokio::time::sleep(RELOAD_TIME).await;
+    }
+    *agent.completed.lock() = completed;
+    Ok(())
+}
+
+fn expiry_warnings(agent: &Agent) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    if agent.files.issuing_ca()?.days_left() < WARNING_DAYS {
+        warnings.push(format!(
+            "the CA has expired or expires within {WARNING_DAYS} days: replace it; see `synapsedb doctor`"
+        ));
+    }
+    if let Some(file) = &agent.endpoint_certificate
+        && Certificate::read(file)?.days_left() < WARNING_DAYS
+    {
+        warnings.push(format!(
+            "the endpoint certificate {} has expired or expires within {WARNING_DAYS} days: replace the file",
+            file.display()
+        ));
+    }
+    Ok(warnings)
+}
