@@ -70,16 +70,14 @@ impl Relocations {
         loop {
             let state = states.borrow().clone();
             let registered = state.members.get(&me).map(|member| &member.addresses.peers);
-            let moved_to =
-                configured.get(&me).filter(|own| registered.is_some_and(|known| known != *own));
+            let moved_to = configured.get(&me).filter(|own| registered != Some(*own));
             let mut searches = Vec::new();
-            for (node, member) in state.present() {
-                searches.push(self.search(
-                    node,
-                    &member.addresses.peers,
-                    configured.get(&node),
-                    moved_to,
-                ));
+            for node in self.peers.others() {
+                // After a restore, only the configured addresses are known.
+                let (member, seed) = (state.members.get(&node), configured.get(&node));
+                if let Some(known) = member.map(|member| &member.addresses.peers).or(seed) {
+                    searches.push(self.search(node, known, seed, moved_to));
+                }
             }
             join_all(searches).await;
             tick::rest(INTERVAL).await;

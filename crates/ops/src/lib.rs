@@ -5,7 +5,7 @@
 //! `layout` · `server_control` ← `config` ← `client` · `log_rotation` · `membership` · `retained` · `workspace` ←
 //! `omitted_shards` · `supervisor` ← `cluster_config` ← `doctor` · `remote_seed` · `restore` · `upgrade` · `voter` ←
 //! `seed` ← `seed_source` ← `operations` · `activity` · `large_objects` · `work` · `certificates` ← `enrollment` ←
-//! `join` · `part`
+//! `join` · `part` · `set_address`
 
 pub mod activity;
 pub mod certificates;
@@ -29,6 +29,7 @@ mod retained;
 pub mod seed;
 pub mod seed_source;
 pub mod server_control;
+pub mod set_address;
 pub mod supervisor;
 pub mod upgrade;
 mod voter;

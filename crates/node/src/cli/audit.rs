@@ -35,6 +35,7 @@ const COMMANDS: &[&str] = &[
     "node join",
     "node part",
     "node reseed",
+    "node set-address",
     "node token",
     "recover",
     "restore",

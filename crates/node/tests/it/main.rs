@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod activity;
+mod addresses;
 mod admission;
 mod attached;
 mod audit;
@@ -63,6 +64,7 @@ mod lanes;
 mod large;
 mod large_objects;
 mod large_values;
+mod latency;
 mod link;
 mod listening;
 mod machines;

@@ -28,12 +28,12 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the agents may be without a leader before the user is told.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Reads a cluster directory, and adds the nodes that have joined on other hosts.
+/// Reads a cluster directory, and adds the nodes that have joined or moved on other hosts.
 pub fn load_cluster(data: &Path) -> Result<Cluster> {
     let mut cluster = layout::load(data)?;
     if cluster.is_spread()
         && let Some(state) = Agents::new(&cluster).state_now()
-        && cluster.learn(&state)
+        && (cluster.learn(&state) | cluster.follow_moves(&state))
     {
         // A user who may not write the file learns the members again next time.
         let _ = layout::save(&cluster);

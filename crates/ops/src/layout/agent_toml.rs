@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::Result;
 use toml_edit::DocumentMut;
 
-use super::{Cluster, Node};
+use super::{Cluster, Node, hosts};
 
 /// The configuration of a node: only what differs from the defaults.
 pub(super) fn text(cluster: &Cluster, node: &Node) -> String {
@@ -91,6 +91,9 @@ fn server(cluster: &Cluster, node: &Node) -> String {
 /// The configuration with the members as they are now.
 pub(super) fn with_members(text: &str, cluster: &Cluster) -> Result<String> {
     let mut document: DocumentMut = text.parse()?;
+    for node in cluster.nodes.iter().filter(|node| node.host.is_some()) {
+        follow_move(&mut document, node);
+    }
     let mut new = cluster.clone();
     // The operator may have edited the addresses of the members that remain.
     match document.get_mut("member").and_then(|item| item.as_array_of_tables_mut()) {
@@ -107,6 +110,31 @@ pub(super) fn with_members(text: &str, cluster: &Cluster) -> Result<String> {
     }
     members(&mut text, &new);
     Ok(text)
+}
+
+/// If a member has moved, replaces its previous host wherever the configuration still names it.
+fn follow_move(document: &mut DocumentMut, node: &Node) -> Option<()> {
+    let (id, to) = (Some(i64::from(node.id.get())), node.host_name());
+    let tables = document.get_mut("member")?.as_array_of_tables_mut()?;
+    let table = tables
+        .iter_mut()
+        .find(|table| table.get("id").and_then(toml_edit::Item::as_integer) == id)?;
+    let from =
+        table.get("http")?.as_str()?.rsplit_once(':').filter(|(from, _)| *from != to)?.0.to_owned();
+    for key in ["peers", "postgres", "http"] {
+        if let Some(address) = hosts::moved(table.get(key)?.as_str()?, &from, to) {
+            table[key] = toml_edit::value(address);
+        }
+    }
+    if document.get("node")?.get("id")?.as_integer() == id {
+        let url = document
+            .get("postgres")?
+            .get("url")?
+            .as_str()?
+            .replace(&format!("@{from}:"), &format!("@{to}:"));
+        document["postgres"]["url"] = toml_edit::value(url);
+    }
+    Some(())
 }
 
 /// One table per node, this one included.

@@ -50,6 +50,24 @@ impl FromStr for Host {
     }
 }
 
+impl Host {
+    /// Changes the agent's host. An attached server on the same host moves with it.
+    pub(crate) fn move_to(&mut self, name: &str) {
+        if let Some(server) =
+            self.server.as_deref().and_then(|server| moved(server, &self.agent, name))
+        {
+            self.server = Some(server);
+        }
+        name.clone_into(&mut self.agent);
+    }
+}
+
+/// Replaces the host of a `host:port`, if it is `from`.
+pub(super) fn moved(address: &str, from: &str, to: &str) -> Option<String> {
+    let (host, port) = address.rsplit_once(':')?;
+    (host == from).then(|| format!("{to}:{port}"))
+}
+
 impl Node {
     /// The name or address of its agent's machine.
     pub fn host_name(&self) -> &str {

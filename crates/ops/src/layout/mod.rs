@@ -177,6 +177,26 @@ impl Cluster {
         self.nodes != before
     }
 
+    /// Adopts the registered addresses of the nodes on other hosts, and returns whether any has changed. The node on
+    /// this host determines its own address.
+    pub(crate) fn follow_moves(&mut self, state: &ClusterState) -> bool {
+        let before = self.clone();
+        for node in &mut self.nodes {
+            let registered = state
+                .members
+                .get(&node.id)
+                .and_then(|member| member.addresses.http.rsplit_once(':'));
+            if let Some((name, _)) = registered
+                && name != node.host_name()
+                && !(before.node_dir(node.id).is_dir() && node.is_here())
+                && let Some(host) = &mut node.host
+            {
+                host.move_to(name);
+            }
+        }
+        self.nodes != before.nodes
+    }
+
     /// The hosts that nodes have for themselves, in the order of the nodes.
     pub fn hosts(&self) -> Vec<Host> {
         self.nodes.iter().filter_map(|node| node.host.clone()).collect()

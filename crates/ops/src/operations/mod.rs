@@ -46,6 +46,7 @@ use crate::client::health::RESEED_CHECK;
 pub use coordinator::start_backup;
 pub use follower::{await_task, fetch_task, is_agent_blocked};
 pub use local::LOCK_FILE;
+pub(crate) use process::replace_agent;
 pub use process::{is_restart_requested, stop_agent};
 pub use report::current_restore;
 pub use task::{Clearance, Reseed};

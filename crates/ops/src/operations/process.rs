@@ -76,7 +76,7 @@ pub fn stop_agent(cluster: &Cluster, node: &Node) -> Result<PidFile> {
 }
 
 /// Replaces the agent with the installed binary. Under a supervisor, the next agent takes over the clients.
-pub(super) fn replace_agent(cluster: &Cluster, node: &Node) -> Result<()> {
+pub(crate) fn replace_agent(cluster: &Cluster, node: &Node) -> Result<()> {
     let Some(agent) = supervisor::running_agent(cluster, node) else { return Ok(()) };
     let marker = if supervisor::running(cluster).is_some() { EXCHANGED } else { RESTART_FILE };
     terminate(cluster, node, agent, Some(marker), |_| {})

@@ -386,7 +386,7 @@ pub(crate) async fn open(
     keys: Option<&Arc<Keys>>,
     servers: &Servers,
 ) -> Result<NewConnection, ConnectError> {
-    let patience = Duration::from_millis(servers.config().connect_timeout_ms);
+    let patience = servers.connect_timeout();
     let opened = async {
         let connected = servers.connect(address).await;
         let io = connected.map_err(|error| ConnectError::connecting(&address.tcp, &error))?;

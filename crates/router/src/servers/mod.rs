@@ -107,6 +107,12 @@ impl Servers {
         self.config.load()
     }
 
+    /// `router.connect_timeout_ms`, extended by the round trips of TCP, TLS and SCRAM between distant nodes.
+    pub(crate) fn connect_timeout(&self) -> Duration {
+        let delay = self.dialer.peers.as_ref().map(synapsedb_cluster::peers::Handle::network_delay);
+        Duration::from_millis(self.config().connect_timeout_ms) + 8 * delay.unwrap_or_default()
+    }
+
     /// Connects to a server.
     ///
     /// # Errors

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_core::ids::NodeId;
@@ -124,7 +123,7 @@ impl ChannelTransfer<'_> {
             }
             Err(error) => return Err(error.into()),
         }
-        let patience = Duration::from_millis(self.context.worker.config().connect_timeout_ms);
+        let patience = self.context.worker.servers.connect_timeout();
         match timeout(patience, ended).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => bail!("the shared listener has stopped"),

@@ -3,6 +3,7 @@
 mod join;
 mod remove;
 mod reseed;
+mod set_address;
 mod token;
 
 use std::process::ExitCode;
@@ -29,6 +30,8 @@ pub(super) enum Command {
     Token(token::Arguments),
     /// Replace a node's data with a copy of another node's
     Reseed(reseed::Arguments),
+    /// Change the address at which the other nodes reach the node on this host
+    SetAddress(set_address::Arguments),
     /// Permanently remove a node from the cluster
     Part(remove::Arguments),
     /// Route clients away from a node and wait for its transactions, without client errors
@@ -45,6 +48,7 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         Command::Join(arguments) => join::run(arguments),
         Command::Token(arguments) => token::run(arguments),
         Command::Reseed(arguments) => reseed::run(arguments),
+        Command::SetAddress(arguments) => set_address::run(arguments),
         Command::Part(arguments) => remove::run(arguments),
         Command::Drain(arguments) => maintenance::run(arguments, Some(Maintenance::Drained)),
         Command::Fence(arguments) => maintenance::run(arguments, Some(Maintenance::Fenced)),

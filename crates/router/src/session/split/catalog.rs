@@ -6,7 +6,6 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use hashlink::LruCache;
@@ -192,7 +191,7 @@ impl CatalogLoader {
     async fn ask_at(&self, worker: &Rc<Worker>, endpoint: Endpoint) -> Result<Snapshot> {
         let address = worker.routes.pick(endpoint, &ReadState::default())?;
         let pool = self.account.pool(&worker.servers, &address);
-        let timeout = Duration::from_millis(worker.config().connect_timeout_ms);
+        let timeout = worker.servers.connect_timeout();
         let mut server = match pool.take(&self.claim) {
             Some(server) => server,
             None => pool.wait(&self.claim, timeout).await.map_err(|error| match error {

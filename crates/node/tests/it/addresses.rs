@@ -1,0 +1,80 @@
+//! Nodes whose DNS names resolve to new addresses, and `synapsedb node set-address`.
+
+use synapsedb_dev::eventually;
+use synapsedb_dev::machines::{HostCluster, address};
+
+use crate::NOTICED;
+use crate::latency::{expect_rows, write};
+
+const ALL: [u8; 3] = [1, 2, 3];
+
+/// Checks that every host takes writes and that all rows reach all servers. `round` counts the calls.
+async fn check_service(hosts: &HostCluster, round: u8) {
+    for host in ALL {
+        write(hosts, host, &format!("insert into t values ({round}{host}) on conflict do nothing"))
+            .await;
+    }
+    expect_rows(hosts, &ALL, &(3 * round).to_string()).await;
+    for host in ALL {
+        hosts.wait_healthy(host).await;
+    }
+}
+
+/// Gives host `n` the address `base + n`, and the name `dbn.test`.
+fn renumber(hosts: &HostCluster, base: u8) {
+    for host in ALL {
+        hosts.set_address(host, base + host).unwrap();
+    }
+    hosts
+        .set_names(&[("db1.test", base + 1), ("db2.test", base + 2), ("db3.test", base + 3)])
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_move_individually_all_together_and_through_dns() {
+    let Some(hosts) = crate::hosts(3) else { return };
+    hosts.create(3).await;
+    write(&hosts, 1, "create table if not exists t (id int primary key)").await;
+
+    let moved = format!("3={}", address(9));
+    for (argument, expected) in [
+        (moved.as_str(), "once that host has the address"),
+        (format!("3={}", address(2)).as_str(), "two nodes would have"),
+        ("3=127.0.0.1", "loopback"),
+        ("7=db7.test", "node 7 does not exist"),
+        ("3", "expected a node ID"),
+    ] {
+        let error = hosts.try_run(3, &["node", "set-address", argument]).await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+
+    // One node has already moved.
+    hosts.set_address(3, 9).unwrap();
+    hosts.run(3, &["node", "set-address", &moved, "--timeout", "120"]).await;
+    assert!(hosts.run(1, &["node", "ls"]).await.contains(&address(9)));
+    check_service(&hosts, 1).await;
+
+    // No registered address is valid, so there is no majority that could change one.
+    renumber(&hosts, 10);
+    for host in ALL {
+        hosts.run(host, &["node", "set-address", "1=db1.test", "2=db2.test", "3=db3.test"]).await;
+    }
+    eventually("all names are registered", NOTICED, async || {
+        let members = hosts.try_http(1, "/raft/status").await?["state"]["members"].to_string();
+        if ALL.iter().all(|host| members.contains(&format!("db{host}.test"))) {
+            Ok(())
+        } else {
+            Err(members)
+        }
+    })
+    .await;
+    check_service(&hosts, 2).await;
+
+    // With names, neither a command nor a restart is needed.
+    let agents =
+        || ALL.map(|host| std::fs::read(hosts.node_directory(host).join("agent.pid")).unwrap());
+    let before = agents();
+    renumber(&hosts, 20);
+    check_service(&hosts, 3).await;
+    assert_eq!(agents(), before);
+}
