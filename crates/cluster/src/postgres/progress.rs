@@ -76,7 +76,7 @@ impl ServerMonitor {
         let title = startup.map(|startup| startup.title()).unwrap_or_default();
         let segment =
             title.split_once(" recovering ").map(|(_, name)| format!(" at WAL segment {name}"));
-        let activity = format!("{phase}{}{}", segment.unwrap_or_default(), self.sampler.volume());
+        let activity = format!("{phase}{}{}", segment.unwrap_or_default(), self.sampler.describe());
         let mut work = Work::default();
         work.add(phase, self.sampler.steps, activity);
         Some(work)
@@ -94,15 +94,17 @@ impl Sampler {
         self.last = now;
     }
 
-    /// The end of a description. It omits amounts below a megabyte.
-    fn volume(&self) -> String {
+    /// The end of a description. Only the step changes while files are synced.
+    fn describe(&self) -> String {
         let bytes = self.last.values().filter_map(|usage| usage.transferred_bytes);
         let (read, written) = bytes.fold((0_u64, 0_u64), |sum, one| (sum.0 + one.0, sum.1 + one.1));
         let part = |megabytes: u64, verb: &str| match megabytes {
             0 => String::new(),
             _ => format!(", {megabytes} MB {verb}"),
         };
-        part(read >> 20, "read") + &part(written >> 20, "written")
+        part(read >> 20, "read")
+            + &part(written >> 20, "written")
+            + &format!(", step {}", self.steps)
     }
 }
 
@@ -123,7 +125,7 @@ pub(super) fn run_program(
     let observe = || {
         sampler.sample(process);
         let mut work = Work::default();
-        work.add(name.clone(), sampler.steps, format!("{name}{}", sampler.volume()));
+        work.add(name.clone(), sampler.steps, format!("{name}{}", sampler.describe()));
         work
     };
     let has_exited = || process.is_none_or(|process| !process.is_alive());

@@ -1,7 +1,7 @@
 //! An agent beside a server that somebody else runs: what the server lacks is named, and what fits is used.
 
 use synapsedb_dev::client::Server;
-use synapsedb_dev::postgres::{Postgres, programs};
+use synapsedb_dev::postgres::{Postgres, as_user, programs};
 use synapsedb_dev::{Cluster, eventually};
 
 use crate::{NOTICED, binary};
@@ -65,6 +65,63 @@ async fn a_wrong_password_is_named_and_not_shown() {
     let cluster = attached(server.server(), "not-the-password");
     complains(&cluster, &["password", "postgres"]).await;
     assert!(!cluster.node(1).log().contains("not-the-password"), "the log shows the password");
+}
+
+/// Restarts the server of a stopped node with its configuration outside the data directory, as Debian's packages do.
+fn attach_with_debian_layout(node: &synapsedb_dev::Node) {
+    let (data, etc) = (node.pgdata(), node.folder().join("etc"));
+    std::fs::create_dir(&etc).unwrap();
+    for name in ["postgresql.conf", "pg_ident.conf", "pg_hba.conf", "synapsedb.conf"] {
+        std::fs::rename(data.join(name), etc.join(name)).unwrap();
+    }
+    let file = etc.join("postgresql.conf");
+    let settings = format!(
+        "data_directory = '{}'\ntimezone = 'Asia/Tokyo'\nshared_preload_libraries = 'pg_stat_statements'\n\
+         portal.name = 'it''s a\\\\b'\narchive_mode = on\narchive_command = 'true'\n",
+        data.display()
+    );
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &settings).unwrap();
+    let mut pg_ctl = as_user(&programs(None).unwrap().join("pg_ctl"));
+    pg_ctl.args(["start", "--silent", "--log", "/dev/null", "--pgdata"]).arg(&etc);
+    assert!(pg_ctl.status().unwrap().success());
+    node.configure("postgres.mode", "attached");
+    let port = node.server().port;
+    node.configure(
+        "postgres.url",
+        format!("postgresql://synapsedb_agent@127.0.0.1:{port}/synapsedb"),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
+    let mut cluster = crate::cluster(1).await;
+    let source = cluster.node(1);
+    source.stop();
+    attach_with_debian_layout(source);
+    cluster.start().await;
+    source.agent_server().sql(&format!("alter system set port = {}", source.server().port)).await;
+    cluster.join(None);
+    cluster.wait_ready().await;
+    let copy = cluster.node(2);
+    assert_eq!(copy.value("show timezone").await, "Asia/Tokyo");
+    assert_eq!(copy.value("show portal.name").await, "it's a\\b");
+    assert_eq!(copy.value("show archive_mode").await, "off");
+    assert_eq!(
+        copy.agent_server().value("show shared_preload_libraries").await,
+        "pg_stat_statements"
+    );
+
+    std::fs::create_dir(copy.folder().join("pgdata.before-reseed")).unwrap();
+    crate::failover::says(&cluster, &["doctor"], "pgdata.before-reseed").await;
+
+    let sample = "select count(*) from pg_tables where tablename in ('users', 'orders')";
+    cluster.command(&["up", "--detach"]);
+    let by_default = copy.value(sample).await;
+    std::fs::remove_file(cluster.data().join("sample.done")).unwrap();
+    cluster.command(&["up", "--detach", "--sample"]);
+    let on_request = copy.value(sample).await;
+    cluster.command(&["down"]);
+    assert_eq!([by_default, on_request], ["0", "2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

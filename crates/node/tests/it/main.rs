@@ -96,6 +96,7 @@ mod sequences;
 mod service;
 mod sharding;
 mod slow_disks;
+mod slow_work;
 mod split;
 mod stale_reads;
 mod streaming;
