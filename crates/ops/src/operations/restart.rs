@@ -208,6 +208,8 @@ impl Restart<'_> {
         }
         match healthy {
             Err(error) if can_revert => {
+                // A power loss must not leave the supervisor a truncated binary.
+                std::fs::File::open(&previous)?.sync_all()?;
                 std::fs::rename(&previous, &fallback)?;
                 replace_agent(cluster, node)?;
                 self.wait_healthy(node, Timeout::Stall(RECOVERY_TIMEOUT))
