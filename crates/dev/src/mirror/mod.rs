@@ -55,13 +55,19 @@ pub struct Report {
     pub differences: BTreeMap<Kind, Vec<String>>,
     /// What waits in the quarantine, with the node.
     pub quarantined: Vec<String>,
+    /// The reason for each node that is not ready at the end.
+    pub out_of_service: Vec<String>,
     /// How many files have printed something else than on a plain server.
     pub printed_otherwise: usize,
 }
 
 impl Report {
     fn is_right(&self) -> bool {
-        self.differences.is_empty() && self.quarantined.is_empty() && self.printed_otherwise == 0
+        self.is_cluster_healthy() && self.printed_otherwise == 0
+    }
+
+    fn is_cluster_healthy(&self) -> bool {
+        self.differences.is_empty() && self.quarantined.is_empty() && self.out_of_service.is_empty()
     }
 }
 
@@ -81,6 +87,8 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
     }
     println!("in quarantine:{}", if report.quarantined.is_empty() { " nothing" } else { "" });
     report.quarantined.iter().for_each(|line| println!("    {line}"));
+    println!("{} nodes are out of service", report.out_of_service.len());
+    report.out_of_service.iter().for_each(|line| println!("    {line}"));
     if !options.without_plain {
         println!("{} files print something else than on a plain server", report.printed_otherwise);
         for (test, finds) in printed::EXPECTED {
@@ -136,6 +144,7 @@ pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
     let entrances = if options.turns { &servers[..] } else { std::slice::from_ref(first) };
     let run = suite::run_in_turn(&programs, &source, entrances, &options.chosen.tests).await?;
     let ran = started.elapsed();
+    eprintln!("waiting for the other nodes to catch up");
     settle(&cluster).await?;
     eprintln!("the tests took {ran:.0?}, the other nodes {:.0?} more", started.elapsed() - ran);
     let mut report = Report {
@@ -161,9 +170,8 @@ pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
         }
         report.differences = state::differences(&states);
         report.quarantined = quarantined(&servers).await?;
-        if report.differences.is_empty() && report.quarantined.is_empty()
-            || Instant::now() > deadline
-        {
+        report.out_of_service = out_of_service(&cluster).await;
+        if report.is_cluster_healthy() || Instant::now() > deadline {
             return Ok(report);
         }
         tokio::time::sleep(MEND_TIMEOUT / 4).await;
@@ -180,6 +188,14 @@ async fn on_a_plain_server(programs: &Path, source: &Path, tests: &[String]) -> 
     server.sql(include_str!("../../../cluster/src/postgres/add_vector.sql")).await;
     suite::set_up(&server).await;
     Ok(suite::run(programs, source, &server, tests).await?.printed)
+}
+
+async fn out_of_service(cluster: &Cluster) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for node in cluster.nodes() {
+        reasons.extend(node.ready().await.err());
+    }
+    reasons
 }
 
 async fn quarantined(servers: &[Server]) -> Result<Vec<String>> {

@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
@@ -27,6 +28,8 @@ const LIBRARIES: [&str; 2] = ["autoinc.so", "refint.so"];
 const TURNS: &str = include_str!("turns.sh");
 /// Lines of each difference that are printed.
 const SHOWN: usize = 6;
+/// How often a run reports its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Which tests run, and where their output goes.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -199,9 +202,20 @@ pub(crate) async fn run_in_turn(
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
     }
     let (programs, path) = (programs.to_owned(), work.path().to_owned());
+    let (name, results) = (&server.name, work.path().join("out/results"));
     let (server, tests) = (server.clone(), tests.to_vec());
-    tokio::task::spawn_blocking(move || regress(&programs, &path, &server, &tests)).await??;
-    Ok(Run { printed: printed(&work.path().join("out/results"))?, _work: work })
+    let mut running =
+        tokio::task::spawn_blocking(move || regress(&programs, &path, &server, &tests));
+    loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut running).await {
+            result??;
+            return Ok(Run { printed: printed(&results)?, _work: work });
+        }
+        let is_output =
+            |entry: &fs::DirEntry| entry.path().extension().is_some_and(|it| it == "out");
+        let started = fs::read_dir(&results)?.flatten().filter(is_output).count();
+        eprintln!("{name}: {started} tests have started; their output is in {}", results.display());
+    }
 }
 
 /// PostgreSQL's program that runs the tests.
