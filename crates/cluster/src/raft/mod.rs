@@ -413,6 +413,17 @@ impl Handle {
         }
     }
 
+    /// Whether this node votes. During its promotion, the previous voters still need a majority of their own.
+    pub fn is_voter(&self) -> bool {
+        let membership = self.shared.raft.metrics().borrow().membership_config.clone();
+        let me = u64::from(self.shared.identity.node.get());
+        membership
+            .membership()
+            .get_joint_config()
+            .first()
+            .is_some_and(|voters| voters.contains(&me))
+    }
+
     /// While `declines` is set, this node gives up its leadership, and lets the other members run for election first.
     pub fn decline_leadership(&self, declines: bool) {
         self.shared.election.declines.store(declines, Ordering::Relaxed);

@@ -58,7 +58,10 @@ pub(super) fn readiness_check(
 ) -> impl Fn() -> Option<String> {
     move || {
         let is_activated = |me: &Member| {
-            me.incarnation == identity.incarnation && me.status != MemberStatus::Joining
+            // Until a third node votes, the cluster does not survive the loss of another.
+            me.incarnation == identity.incarnation
+                && me.status != MemberStatus::Joining
+                && (me.status != MemberStatus::Active || raft.is_voter())
         };
         let is_ready = raft.state().members.get(&identity.node).is_some_and(is_activated);
         (!is_ready).then(|| "the cluster has not activated this node yet".to_owned())

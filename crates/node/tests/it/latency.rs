@@ -82,14 +82,6 @@ async fn distant_hosts_join_run_ddl_and_fail_over() {
     let Some(hosts) = crate::hosts(3) else { return };
     hosts.set_round_trip(DISTANT);
     hosts.create(3).await;
-    eventually("all nodes vote", NOTICED, async || {
-        let status = hosts.try_http(3, "/raft/status").await?;
-        if status["voters"] == serde_json::json!([1, 2, 3]) {
-            Ok(())
-        } else {
-            Err(status.to_string())
-        }
-    })
-    .await;
+    assert_eq!(hosts.http(3, "/raft/status").await["voters"], serde_json::json!([1, 2, 3]));
     fail_over(&hosts).await;
 }
