@@ -66,7 +66,10 @@ pub(super) async fn respond(allocator: &mut Allocator, epoch: Epoch) -> Result<R
             let transfer = hand_over(&server, &view, &sequence).await?;
             response.transfers.extend(transfer.map(|transfer| (sequence.name, transfer)));
         }
-        server.flush().await?;
+        // Writes are paused, and this node may be handing over because its disk is slow.
+        if !selected.is_empty() {
+            server.flush().await?;
+        }
     }
     let me = allocator.node.identity.node;
     response.marks.extend(server.marks().await?);
