@@ -27,10 +27,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Progress::during(&format!("Removing node {id}"), |progress| {
         part::run(&cluster, id, arguments.timeout.get(), progress)
     })?;
+    let directory = cluster.node_dir(id);
+    let location = if cluster.is_spread() && !directory.exists() {
+        "on its host".to_owned()
+    } else {
+        format!("in {}", directory.display())
+    };
     print_line(format_args!(
-        "Node {id} has been removed, and its ID will not be reused. Its agent stops; the remaining files in {} can be \
-         deleted.",
-        cluster.node_dir(id).display()
+        "Node {id} has been removed, and its ID will not be reused. Its agent stops; the remaining files {location} \
+         can be deleted."
     ));
     if cluster.is_spread() {
         print_line(
