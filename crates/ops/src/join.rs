@@ -140,7 +140,7 @@ impl Join {
         progress: &mut dyn Progress,
     ) -> Result<String> {
         let (cluster, id) = (&token.cluster, token.node);
-        let (agents, node) = (Agents::new(cluster), cluster.node(id.get())?);
+        let node = cluster.node(id.get())?;
         let is_seeded = AgentConfig::of_node(&cluster.node_dir(id))?.postgres.data_dir.exists();
         ensure!(
             is_seeded || layout::identity(cluster, id)?.restored == current_restore(cluster),
@@ -156,6 +156,9 @@ impl Join {
             cluster.data.display()
         );
         enrollment::require_certificate(cluster, node, self.certificate.as_deref())?;
+        let cluster =
+            &if is_seeded { cluster.clone() } else { self.update_members(cluster, id, progress)? };
+        let agents = Agents::new(cluster);
         progress.report(&format!("Joining as node {id}"));
         let join = || {
             if !is_seeded {
@@ -185,6 +188,38 @@ impl Join {
                  `synapsedb node part {id}` on another host to cancel the join"
             )
         })
+    }
+
+    /// Records the membership changes since the token was created. Waits for another host's join first, because each
+    /// join needs the agents of all other members.
+    fn update_members(
+        &self,
+        cluster: &Cluster,
+        id: NodeId,
+        progress: &mut dyn Progress,
+    ) -> Result<Cluster> {
+        let agents = Agents::new(cluster);
+        let mut state = agents.state()?;
+        if !state.members.contains_key(&id)
+            && let Some(other) = unfinished_join(&state)
+        {
+            let activity = format!("Waiting for node {other}, which is still joining");
+            let waited = agents.wait(progress, &activity, self.timeout, |agents| {
+                state = agents.state()?;
+                ensure!(unfinished_join(&state).is_none(), "nodes join one at a time");
+                Ok(())
+            });
+            waited.with_context(|| {
+                format!("the cluster is unchanged. Retry when node {other} has joined or has been removed")
+            })?;
+        }
+        let mut current = cluster.clone();
+        // If this node has been removed, its admission fails with that reason.
+        if current.learn(&state) && current.node(id.get()).is_ok() {
+            layout::write_members(&current, id)?;
+            layout::save(&current)?;
+        }
+        Ok(current)
     }
 
     /// Waits for a seeded node whose join this command is not meant to resume. Without a supervisor, the earlier

@@ -35,7 +35,10 @@ async fn any_member_adds_hosts_after_the_first_host_is_lost() {
     assert!([[5, 6], [6, 5]].contains(&[id(&four), id(&five)]));
     assert_eq!(id(&token(&hosts, 3, 4).await), id(&four));
     let key = read(&hosts.data(2).join("ca/ca.key"));
-    for (host, token) in [(4, four), (5, five)] {
+    // Tokens need not be used in the order of their IDs.
+    let mut tokens = [(4_u8, four), (5, five)];
+    tokens.sort_by_key(|(_, token)| std::cmp::Reverse(id(token)));
+    for (host, token) in tokens {
         assert!(!token.contains(key.lines().nth(2).unwrap()));
         let file = hosts.shared().join("token");
         fs::write(&file, token).unwrap();
