@@ -53,7 +53,7 @@ cd "$ROOT"
 THREADS=32
 
 # The number of groups in which the cluster tests run with --minutes.
-GROUP_COUNT=16
+GROUP_COUNT=32
 
 # The cluster tests that run without --all.
 QUICK_TESTS=(
