@@ -220,7 +220,11 @@ pub fn await_active(
     }
     Agents::new(cluster).wait(progress, "Catching up", timeout, |agents| {
         if agents.state_now().context("no agent has a Raft leader")?.active(id).is_some() {
-            return Ok(());
+            // The node becomes a Raft voter after its activation. Lag under load must not extend the wait.
+            return match health::ready(node) {
+                Err(reason) if reason.to_string().starts_with("membership:") => Err(reason),
+                _ => Ok(()),
+            };
         }
         health::ready(node)?;
         bail!("the node is ready, but the cluster has not activated it yet")
