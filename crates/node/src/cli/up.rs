@@ -2,7 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::process::{ExitCode, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use sd_notify::NotifyState;
@@ -11,6 +11,7 @@ use synapsedb_cluster::postgres::Binaries;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_ops::client::wait::ClusterWait;
+use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
 use synapsedb_ops::operations::local_restore;
 use synapsedb_ops::supervisor;
@@ -26,6 +27,8 @@ const ENDS_MAX: usize = 3;
 const SUCCESS: &str = "Cluster initialization successful!";
 /// How long a starting cluster may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
+/// After this time, the configuration of an agent that is not running is checked.
+const LAUNCH_GRACE: Duration = Duration::from_secs(5);
 /// How many lines of its log are shown of a node that failed.
 const LOG_LINES: usize = 15;
 
@@ -253,7 +256,7 @@ fn wait_with(
     stop: &Shutdown,
     supervisor: Option<Process>,
 ) -> Result<(), StartupFailure> {
-    let mut wait = ClusterWait::new(cluster, timeout);
+    let (started, mut wait) = (Instant::now(), ClusterWait::new(cluster, timeout));
     let mut progress = Progress::start("Waiting for the agents");
     // Those of other machines may be down: a machine that starts does not wait for them.
     let here = cluster.here();
@@ -264,6 +267,9 @@ fn wait_with(
         for (node, seen) in nodes.iter().zip(&mut agents) {
             ended_too_often(cluster, node, seen)?;
             if let Err(why) = health::ready(node) {
+                if started.elapsed() > LAUNCH_GRACE {
+                    check_configuration(cluster, node)?;
+                }
                 waiting.get_or_insert((node.id.get(), why));
             }
         }
@@ -284,7 +290,7 @@ fn wait_with(
             return made
                 .map_err(|error| StartupFailure { reason: format!("{error:#}"), node: None });
         };
-        progress.set_message(&wait.describe(&format!("Waiting for node {node}: {why}")));
+        progress.set_polled_message(&wait.describe(&format!("Waiting for node {node}: {why}")));
         let failed = |reason: String| StartupFailure { reason, node: Some(node) };
         if stop.is_cancelled() {
             progress.clear();
@@ -304,6 +310,18 @@ fn wait_with(
         }
         std::thread::sleep(POLL);
     }
+}
+
+/// An agent with an invalid configuration exits before it writes its PID file, so [`ended_too_often`] misses it.
+fn check_configuration(cluster: &Cluster, node: &Node) -> Result<(), StartupFailure> {
+    if supervisor::running_agent(cluster, node).is_none()
+        && let Err(error) = AgentConfig::of_node(&cluster.node_dir(node.id))
+        && cluster.here().contains(&node)
+    {
+        let reason = format!("the agent of node {} cannot start: {error:#}", node.id);
+        return Err(StartupFailure { reason, node: None });
+    }
+    Ok(())
 }
 
 /// An agent that cannot run is started over and over: seen by its changing pid.
