@@ -51,16 +51,33 @@ impl Files {
     /// # Errors
     /// One cannot be read or used, the certificate is out of its time, or the key is another's; names the file.
     pub fn load(&self) -> Result<LoadedCertificate> {
+        self.read(|problem| Err(anyhow::Error::msg(problem)))
+    }
+
+    /// Like [`Files::load`], but only warns of a certificate outside its validity period. Such a certificate affects
+    /// only the clients that verify it, so it must not prevent the node from starting.
+    ///
+    /// # Errors
+    /// A file cannot be read or used, or the key belongs to another certificate.
+    pub fn load_at_startup(&self) -> Result<LoadedCertificate> {
+        self.read(|problem| {
+            tracing::warn!("{problem}; clients that verify it cannot connect until it is replaced");
+            Ok(())
+        })
+    }
+
+    fn read(&self, on_invalid: impl FnOnce(String) -> Result<()>) -> Result<LoadedCertificate> {
         let file = self.certificate.display();
         let chain = read_certificates(&self.certificate)?;
         let leaf = chain.first().with_context(|| format!("{file} contains no certificate"))?;
         let (_, parsed) = X509Certificate::from_der(leaf)
             .with_context(|| format!("invalid certificate in {file}"))?;
         let valid = parsed.validity();
-        ensure!(
-            valid.is_valid(),
-            "the certificate {file} has expired or is not valid yet ({valid:?})"
-        );
+        if !valid.is_valid() {
+            on_invalid(format!(
+                "the certificate {file} has expired or is not valid yet ({valid:?})"
+            ))?;
+        }
         let seconds = u64::try_from(valid.not_after.timestamp()).unwrap_or(0);
         let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let end_point = tls_server_end_point(leaf);

@@ -141,6 +141,15 @@ fn contents(config: &Config) -> [String; 4] {
 }
 
 #[test]
+fn an_expired_endpoint_certificate_is_accepted_only_at_startup() {
+    let root = tempfile::tempdir().unwrap();
+    let (Config { certificate, key, .. }, _, _) = expired_node(root.path());
+    let files = clients::Files { certificate, key, authority: None, revoked: None };
+    assert!(files.load().is_err());
+    assert!(files.load_at_startup().is_ok());
+}
+
+#[test]
 fn renewal_replaces_only_a_certificate_of_the_local_ca_and_preserves_its_names() {
     let root = tempfile::tempdir().unwrap();
     let (config, identity, directory) = expired_node(root.path());

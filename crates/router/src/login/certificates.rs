@@ -29,7 +29,7 @@ impl Certificates {
     /// One of them cannot be used; names it.
     pub(crate) fn load(files: Files, registry: &mut Registry) -> Result<Self> {
         let read = RwLock::new(files.stamps());
-        let now = RwLock::new(Arc::new(files.load()?));
+        let now = RwLock::new(Arc::new(files.load_at_startup()?));
         let (expires, reloads, failures) =
             (Gauge::default(), Counter::default(), Counter::default());
         let name = "synapsedb_router_certificate_expires_timestamp_seconds";
