@@ -66,7 +66,7 @@ impl<'a> Agents<'a> {
     pub fn state_now(&self) -> Option<ClusterState> {
         let status =
             |node: &Node| json(node, "/raft/status").ok().filter(|body| body["leader"].is_u64());
-        let mut nodes = self.cluster.nodes.iter();
+        let mut nodes = self.local_first().into_iter();
         let first = nodes.find_map(status)?;
         let leader = nodes.find(|node| first["leader"] == node.id.get()).and_then(status);
         let mut newest =
@@ -107,7 +107,7 @@ impl<'a> Agents<'a> {
         let body = serde_json::to_value(change)?;
         let mut failed = anyhow!("no agent responds");
         for _ in 0..TRIES {
-            for node in &self.cluster.nodes {
+            for node in self.local_first() {
                 match health::post(node, node.ports.raft, "/raft/members", &body) {
                     Ok((200, _)) => return Ok(()),
                     Ok((409, answer)) => {
@@ -342,6 +342,13 @@ impl<'a> Agents<'a> {
             }
         }
         Ok(())
+    }
+
+    /// All nodes, starting with those of this host. A request to a host that is powered off lasts until its timeout.
+    fn local_first(&self) -> Vec<&'a Node> {
+        let mut nodes: Vec<&'a Node> = self.cluster.nodes.iter().collect();
+        nodes.sort_by_cached_key(|node| !self.cluster.node_dir(node.id).is_dir());
+        nodes
     }
 
     /// The members that are neither removed nor `not`.
