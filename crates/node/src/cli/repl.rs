@@ -295,7 +295,9 @@ fn quarantine(
             );
         }
         super::print_line(quarantine_summary::render(&entries));
-        super::print_line("Run `synapsedb repl retry --all` to retry all changes in order.");
+        if entries.iter().any(|entry| entry["kind"] != "undecodable") {
+            super::print_line("Run `synapsedb repl retry --all` to retry all changes in order.");
+        }
     }
     Ok(report_unreachable(&unreachable))
 }
