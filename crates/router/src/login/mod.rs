@@ -308,6 +308,12 @@ fn wrong_password(user: &str) -> Refusal {
     Refusal::new(RefusalReason::Password, &LoginFailure::wrong_password(user).failure)
 }
 
+fn timed_out(limit: Duration) -> Refusal {
+    let message = format!("could not complete the login within {} ms", limit.as_millis());
+    let hint = "Try again shortly. If this persists, run `synapsedb status`, or raise router.startup_timeout_ms.";
+    Refusal::new(RefusalReason::Slow, &Failure::new("57P03", message, hint))
+}
+
 fn gone(_: std::io::Error) -> Refusal {
     Refusal { why: RefusalReason::Gone, last: Bytes::new() }
 }
@@ -348,10 +354,9 @@ impl PendingClient {
         slot: Slot,
         time_limit: Duration,
     ) -> Option<LoginOutcome> {
-        let refusal = match timeout(time_limit, self.admit(&startup, slot)).await {
-            Ok(Ok(admitted)) => return Some(self.begin(&startup, admitted)),
-            Ok(Err(refusal)) => refusal,
-            Err(_) => Refusal { why: RefusalReason::Slow, last: Bytes::new() },
+        let refusal = match self.log_in(&startup, slot, time_limit).await {
+            Ok(admitted) => return Some(self.begin(&startup, admitted)),
+            Err(refusal) => refusal,
         };
         // The connection needs a slot for as long as it is open.
         let Acceptor { worker, admission, .. } = &*self.acceptor;
@@ -381,14 +386,40 @@ impl PendingClient {
         self.client.part(&refusal.last, farewell).await;
     }
 
+    /// The wait for the contents of a new database has its own timeout, and does not count toward `time_limit`.
+    async fn log_in(
+        &mut self,
+        startup: &StartupPacket,
+        slot: Slot,
+        time_limit: Duration,
+    ) -> Result<AdmittedClient, Refusal> {
+        let started = Instant::now();
+        let verified = timeout(time_limit, self.verify_identity(startup)).await;
+        let mut identity = verified.map_err(|_| timed_out(time_limit))??;
+        let remaining = time_limit.saturating_sub(started.elapsed());
+        if self.await_contents(startup.database(), &identity.lookup).await {
+            identity.is_outdated = true;
+        }
+        let admitted = timeout(remaining, self.admit(startup, identity, slot)).await;
+        admitted.map_err(|_| timed_out(time_limit))?
+    }
+
     async fn admit(
         &mut self,
         startup: &StartupPacket,
+        identity: VerifiedIdentity,
         slot: Slot,
     ) -> Result<AdmittedClient, Refusal> {
         let (user, database) = (startup.user(), startup.database());
         let worker = Rc::clone(&self.acceptor.worker);
-        let (lookup, keys) = self.verify_identity(startup).await?;
+        let VerifiedIdentity { mut lookup, keys, is_outdated } = identity;
+        if is_outdated {
+            let current = self.look_up(startup).await?;
+            if current.verifier() != lookup.verifier() {
+                return Err(wrong_password(user));
+            }
+            lookup = current;
+        }
         let role = lookup.role().ok_or_else(|| wrong_password(user))?;
         startup_settings::check(&startup.settings, self.endpoint)
             .map_err(|failure| Refusal::new(RefusalReason::Malformed, &failure))?;
@@ -427,7 +458,7 @@ impl PendingClient {
     async fn verify_identity(
         &mut self,
         startup: &StartupPacket,
-    ) -> Result<(Rc<RoleLookup>, Keys), Refusal> {
+    ) -> Result<VerifiedIdentity, Refusal> {
         self.acceptor.admission.check_encryption(&self.client)?;
         let user = startup.parameter("user").ok_or_else(|| {
             let message = "no PostgreSQL user name specified in startup packet";
@@ -440,15 +471,7 @@ impl PendingClient {
         let lookup = self.look_up(startup).await?;
         let looked_up = Instant::now();
         let keys = self.authenticate(startup, user, lookup.role()).await?;
-        let has_waited = self.await_contents(startup.database(), &lookup).await;
-        if !has_waited && looked_up.elapsed() < LOOKUP_AGE_MAX {
-            return Ok((lookup, keys));
-        }
-        let current = self.look_up(startup).await?;
-        if current.verifier() != lookup.verifier() {
-            return Err(wrong_password(user));
-        }
-        Ok((current, keys))
+        Ok(VerifiedIdentity { lookup, keys, is_outdated: looked_up.elapsed() >= LOOKUP_AGE_MAX })
     }
 
     /// Looks up the client's role, and applies the host rules to it.
@@ -722,6 +745,14 @@ impl PendingClient {
             }
         }
     }
+}
+
+/// The result of a client's authentication.
+struct VerifiedIdentity {
+    lookup: Rc<RoleLookup>,
+    keys: Keys,
+    /// Whether the role must be looked up again, because it may have changed during the login.
+    is_outdated: bool,
 }
 
 /// A client that is permitted to log in.
