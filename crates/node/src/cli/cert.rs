@@ -36,7 +36,7 @@ pub(super) enum Command {
     Rotate {
         #[command(flatten)]
         options: WaitOptions,
-        /// Complete the rotation instead of pausing until the clients trust the new CA
+        /// Complete a paused rotation, after the clients trust the new CA
         #[arg(long)]
         finish: bool,
     },

@@ -116,6 +116,8 @@ async fn rotation_awaits_a_node_that_crashes_and_returns_expired() {
 
     cluster.command(&["cert", "rotate", "--finish"]);
     let after = files(crashed);
+    let error = failure(&cluster, &["cert", "rotate", "--finish"]);
+    assert!(error.contains("no rotation is in progress"), "{error}");
     assert_eq!(before[0].clone() + &after[0], paused[0]);
     assert!(after[2] != before[2] && after[3] == before[3]);
     assert_eq!(cluster.command(&["cert", "status"]).matches("shared").count(), 3);

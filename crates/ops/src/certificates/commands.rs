@@ -73,7 +73,7 @@ pub fn share(cluster: &Cluster, timeout: Duration, progress: &mut dyn Progress) 
 /// Begins or resumes a rotation of the CA, and continues it up to `goal`. `timeout` limits each phase.
 ///
 /// # Errors
-/// A member has an external CA, or does not complete a phase in time.
+/// There is no rotation to finish, or a member has an external CA or does not complete a phase in time.
 pub fn rotate(
     cluster: &Cluster,
     goal: RotationProgress,
@@ -81,6 +81,13 @@ pub fn rotate(
     progress: &mut dyn Progress,
 ) -> Result<RotationProgress> {
     let mut phase = status(cluster)?.rotation.map(|rotation| rotation.phase);
+    // A repeated command must not replace the CA that the clients have just been given.
+    ensure!(
+        goal == RotationProgress::AwaitingClients
+            || phase.is_some()
+            || Agents::new(cluster).state()?.ca_rotation.is_some(),
+        "no rotation is in progress; nothing was changed. Start one with `synapsedb cert rotate`"
+    );
     let (mut has_begun, mut failures, mut goal) = (phase.is_some(), 0, goal);
     loop {
         let (node, body) = await_members(cluster, phase, timeout, progress)?;
