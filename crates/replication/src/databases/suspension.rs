@@ -83,6 +83,17 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
     Ok(())
 }
 
+/// Applies the settings that a database received just before its suspension. The instance only polls for them, and
+/// less often under load.
+pub(super) async fn apply_globals(manager: &Manager, entry: &Entry) -> Result<()> {
+    let Some(instance) = entry.instance() else { return Ok(()) };
+    if !manager.is_active(entry.id) && instance.node().activity.is_installed() {
+        let client = instance.node().shared_sql().await?;
+        client.batch_execute(include_str!("sql/apply_globals.sql")).await?;
+    }
+    Ok(())
+}
+
 /// Stops the instance, if there is one, and closes its sessions. Returns the error with which it had failed.
 pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
     let Some(instance) = entry.instance() else { return Ok(()) };

@@ -398,7 +398,16 @@ async fn perform(
             Some(shortage) => Err(Shortage(shortage).into()),
             None => suspension::start(manager, entry, found()?).await,
         },
-        Operation::Stop => suspension::stop(manager, entry).await,
+        Operation::Stop => {
+            if let Err(error) = suspension::apply_globals(manager, entry).await {
+                tracing::warn!(
+                    "could not apply the settings of database \"{}\" before suspending it: {error:#}; they are \
+                     applied when it resumes",
+                    manager.name_of(entry.id)
+                );
+            }
+            suspension::stop(manager, entry).await
+        }
         Operation::Resume => manager.resume(entry.id, Demand::Agent).await,
         Operation::Park => suspension::park(manager, entry, found()?).await,
         Operation::VerifyProgress => suspension::verify_progress(manager, entry).await,
