@@ -50,6 +50,11 @@ pub struct Config {
     /// How long such a group waits for a lock; then its transactions are applied one by one, with
     /// [`Config::lock_timeout_ms`].
     pub apply_group_lock_timeout_ms: u64,
+    /// The maximum number of parallel apply workers on this node, for all origins and databases. 0 disables parallel
+    /// apply. See decision 087.
+    pub parallel_apply_workers_max: usize,
+    /// For tests: uses parallel apply workers even without a backlog.
+    pub parallel_apply_force: bool,
     /// How far a peer's clock may be ahead before its transactions are held back with an alarm.
     pub clock_skew_max_ms: u64,
     /// How often the probe row is written: the resolution of the lag in seconds.
@@ -158,6 +163,8 @@ impl Default for Config {
             apply_open_pause_ms: 1000,
             apply_group_max: 32,
             apply_group_lock_timeout_ms: 20,
+            parallel_apply_workers_max: 16,
+            parallel_apply_force: false,
             clock_skew_max_ms: 500,
             arrivals_max: 200_000,
             quarantine_remembered_max: 1_000_000,

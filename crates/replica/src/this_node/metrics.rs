@@ -36,6 +36,9 @@ pub struct Metrics {
     pub slow_transactions: Counter,
     pub early_transactions: Counter,
     pub streamed_transactions: Counter,
+    pub parallel_transactions: Counter,
+    pub parallel_fallbacks: Counter,
+    pub parallel_workers: Gauge,
     /// In seconds.
     pub gather: Gauge<f64, AtomicU64>,
     conflicts: Family<ConflictLabels, Counter>,
@@ -114,7 +117,26 @@ impl Metrics {
             add(name, "Always 0; kept for compatibility", &Counter::default());
         }
         metrics.register_the_rest(registry);
+        metrics.register_parallel_apply(registry);
         metrics
+    }
+
+    fn register_parallel_apply(&self, registry: &mut Registry) {
+        registry.register(
+            "synapsedb_replication_parallel_transactions",
+            "Transactions of other nodes that parallel apply workers have committed",
+            self.parallel_transactions.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_parallel_fallbacks",
+            "Times that parallel apply rolled back and its transactions were applied serially",
+            self.parallel_fallbacks.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_parallel_workers",
+            "Open sessions of parallel apply workers",
+            self.parallel_workers.clone(),
+        );
     }
 
     /// Registers the metrics that are not plain counters.
