@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::client::Server;
 use crate::node::Node;
 
 /// The tables of the application: not the system's, not SynapseDB's own, not an extension's.
@@ -19,8 +20,13 @@ pub type Digest = BTreeMap<String, String>;
 /// # Errors
 /// The server's error.
 pub async fn take(node: &Node) -> Result<Digest, String> {
-    let session = node.server().try_session().await.map_err(|error| format!("{error:#}"))?;
-    let said = |error| format!("node {}: {}", node.number(), crate::client::words(&error));
+    of_server(node.server()).await
+}
+
+/// Like [`take`], for any server.
+pub(crate) async fn of_server(server: &Server) -> Result<Digest, String> {
+    let session = server.try_session().await.map_err(|error| format!("{error:#}"))?;
+    let said = |error| format!("{}: {}", server.name, crate::client::words(&error));
     let mut digest = Digest::new();
     for table in session.rows(TABLES).await.map_err(said)? {
         let sql = TABLE.replace("$table", &table);
@@ -52,7 +58,7 @@ pub async fn compare(nodes: &[Node]) -> Result<(), String> {
     Ok(())
 }
 
-fn differences(left: &Digest, right: &Digest) -> Vec<String> {
+pub(crate) fn differences(left: &Digest, right: &Digest) -> Vec<String> {
     let tables: BTreeSet<_> = left.keys().chain(right.keys()).collect();
     let missing = "no such table";
     tables

@@ -137,6 +137,8 @@ enum Measured {
     Shapes(bench::shapes::Options),
     /// Ordinary transactions, compared with logical and streaming replication, or with another binary.
     Scoreboard(bench::scoreboard::Options),
+    /// Hosts with network and disk latency, compared with streaming and logical replication.
+    Hosts(bench::hosts::Options),
     /// Two-phase commit, compared with commits of class `quorum`.
     Transactions(bench::transactions::Options),
     /// The statements on their way through the router, beside PgBouncer and HAProxy.
@@ -255,6 +257,7 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Replication(options) => async_run(bench::run(binary, options)),
         Measured::Shapes(options) => async_run(bench::shapes::run(binary, options)),
         Measured::Scoreboard(options) => async_run(bench::scoreboard::run(binary, options)),
+        Measured::Hosts(options) => async_run(bench::hosts::run(binary, options)),
         Measured::Transactions(options) => async_run(bench::transactions::run(binary, options)),
         Measured::Router(options) => async_run(bench::router::run(binary, options)),
         Measured::Sharding(options) => async_run(bench::sharding::run(binary, options)),

@@ -1,7 +1,6 @@
 //! A PostgreSQL server of a test's own, run by nobody else: to attach an agent to, or to measure beside.
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +12,7 @@ use rustix::process::Signal;
 
 use crate::client::Server;
 use crate::eventually::try_eventually;
+use crate::machines::Location;
 use crate::reaper::Reaper;
 use crate::{process, turns};
 
@@ -22,10 +22,14 @@ const VERSIONS: [u16; 4] = [18, 17, 16, 15];
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The user that runs servers when we are root, which PostgreSQL refuses to be.
 pub(crate) const OS_USER: &str = "postgres";
+/// The `pg_hba.conf` of a server on a simulated host, which only the other hosts can reach.
+const HOST_RULES: &str =
+    "local all all scram-sha-256\nhost all,replication all all scram-sha-256\n";
 
 /// A running server; ended and removed when dropped.
 pub struct Postgres {
     server: Server,
+    address: String,
     folder: tempfile::TempDir,
     child: Child,
     reaper: Reaper,
@@ -71,6 +75,17 @@ impl Postgres {
         settings: &str,
         password: &str,
     ) -> Result<Self> {
+        Self::start_at(Location::Local, name, programs, settings, password).await
+    }
+
+    /// Like [`Postgres::start`], at any location.
+    pub(crate) async fn start_at(
+        location: Location<'_>,
+        name: &str,
+        programs: &Path,
+        settings: &str,
+        password: &str,
+    ) -> Result<Self> {
         let create = |pgdata: &Path, password_file: &Path| {
             let mut initdb = as_user(&programs.join("initdb"));
             initdb.arg("-D").arg(pgdata).args(["-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8"]);
@@ -79,26 +94,28 @@ impl Postgres {
                 .arg("--pwfile")
                 .arg(password_file))
         };
-        Self::create_and_start(name, programs, settings, password, create).await
+        Self::create_and_start(location, name, programs, settings, password, create).await
     }
 
     /// Starts a streaming standby of this server.
-    ///
-    /// # Errors
-    /// As for [`Postgres::start`].
-    pub async fn start_standby(&self, name: &str, programs: &Path, settings: &str) -> Result<Self> {
-        let Server { port, password, .. } = &self.server;
-        let primary = format!("host=127.0.0.1 port={port} user=postgres password={password}");
+    pub(crate) async fn start_standby(
+        &self,
+        location: Location<'_>,
+        name: &str,
+        programs: &Path,
+    ) -> Result<Self> {
+        let (primary, password) = (self.conninfo(), &self.server.password);
         let create = |pgdata: &Path, _: &Path| {
-            let mut copy = as_user(&programs.join("pg_basebackup"));
+            let mut copy = location.command(&programs.join("pg_basebackup"));
             run(copy.arg("-D").arg(pgdata).args(["-R", "-c", "fast", "-d", &primary]))
         };
-        let settings = format!("{settings}\nprimary_conninfo = '{primary}'");
-        Self::create_and_start(name, programs, &settings, password, create).await
+        let settings = format!("primary_conninfo = '{primary}'");
+        Self::create_and_start(location, name, programs, &settings, password, create).await
     }
 
     /// `create` gets the data directory and a file with the password.
     async fn create_and_start(
+        location: Location<'_>,
         name: &str,
         programs: &Path,
         settings: &str,
@@ -106,7 +123,8 @@ impl Postgres {
         create: impl FnOnce(&Path, &Path) -> Result<()>,
     ) -> Result<Self> {
         turns::take();
-        let folder = tempfile::Builder::new().prefix("synapsedb-server-").tempdir()?;
+        let folder =
+            tempfile::Builder::new().prefix("synapsedb-server-").tempdir_in(location.disk())?;
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
         // The reaper looks for servers where a cluster has them.
         let home = folder.path().join("node-1");
@@ -118,14 +136,19 @@ impl Postgres {
             run(Command::new("chown").arg("-R").arg(OS_USER).arg(&home))?;
         }
         create(&pgdata, &secret)?;
-        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let (port, address) = (location.free_port()?, location.address());
+        let mut listen = "127.0.0.1".to_owned();
+        if address != listen {
+            listen = format!("{listen},{address}");
+            fs::write(pgdata.join("pg_hba.conf"), HOST_RULES)?;
+        }
         let configuration = format!(
-            "listen_addresses = '127.0.0.1'\nport = {port}\nunix_socket_directories = ''\n{settings}\n"
+            "listen_addresses = '{listen}'\nport = {port}\nunix_socket_directories = ''\n{settings}\n"
         );
         let file = pgdata.join("postgresql.auto.conf");
         fs::write(&file, configuration).with_context(|| format!("write {}", file.display()))?;
         let log = fs::File::create(folder.path().join("postgres.log"))?;
-        let mut command = as_user(&programs.join("postgres"));
+        let mut command = location.command(&programs.join("postgres"));
         let child = command
             .arg("-D")
             .arg(&pgdata)
@@ -140,7 +163,8 @@ impl Postgres {
         server.user = "postgres".to_owned();
         server.database = "postgres".to_owned();
         server.password = password.to_owned();
-        let started = Self { server, folder, child, reaper };
+        server.network = location.network();
+        let started = Self { server, address, folder, child, reaper };
         started.wait_ready().await?;
         Ok(started)
     }
@@ -159,6 +183,20 @@ impl Postgres {
     /// Where it takes SQL, as its superuser.
     pub fn server(&self) -> &Server {
         &self.server
+    }
+
+    /// The address at which other servers connect.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// The connection string for a replica.
+    pub(crate) fn conninfo(&self) -> String {
+        let Server { port, password, .. } = &self.server;
+        format!(
+            "host={} port={port} dbname=postgres user=postgres password={password}",
+            self.address
+        )
     }
 
     /// Its data directory.

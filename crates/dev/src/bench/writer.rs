@@ -12,6 +12,7 @@ use super::cpu::Usage;
 use super::measure;
 use super::system::System;
 use crate::client::Server;
+use crate::machines::in_network;
 use crate::postgres::programs;
 
 /// The label of the number of transactions in the output of pgbench.
@@ -80,7 +81,7 @@ async fn tpcb(server: &Server, clients: u32, seconds: u32) -> Result<(f64, u64)>
 
 /// The number that follows a label in the output of pgbench.
 pub(super) fn figure<T: FromStr>(output: &str, label: &str) -> Result<T> {
-    let value = output.lines().find_map(|line| line.strip_prefix(label)?.split(' ').next());
+    let value = output.lines().find_map(|line| line.strip_prefix(label)?.split([' ', '/']).next());
     let number = value.and_then(|value| value.parse().ok());
     number.with_context(|| format!("pgbench printed no number after \"{label}\""))
 }
@@ -97,7 +98,12 @@ pub(super) async fn run_pgbench(
         .args(arguments)
         .arg(&server.database)
         .envs([("PGPASSWORD", server.password.as_str()), ("PGOPTIONS", settings)]);
-    let output = tokio::task::spawn_blocking(move || pgbench.output()).await??;
+    let network = server.network.clone();
+    let run = move || match network {
+        Some(network) => in_network(&network, || Ok(pgbench.output()?)),
+        None => pgbench.output().context("could not run pgbench"),
+    };
+    let output = tokio::task::spawn_blocking(run).await??;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         bail!("pgbench: {text}{}", String::from_utf8_lossy(&output.stderr));

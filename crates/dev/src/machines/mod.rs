@@ -14,12 +14,14 @@ use rustix::process::Signal;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use self::cluster::HostCluster;
+pub(crate) use self::location::Location;
 use self::switch::Switch;
 use crate::reaper::Reaper;
 use crate::{place, process, turns};
 
 mod cluster;
 mod host;
+mod location;
 mod switch;
 
 /// The password of the application's role in clusters on machines.

@@ -1,7 +1,6 @@
 //! PgBouncer and HAProxy as child processes: on a free port of loopback, as an unprivileged user, ended when dropped.
 
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +12,7 @@ use rustix::process::Signal;
 
 use crate::client::Server;
 use crate::eventually::try_eventually;
+use crate::machines::Location;
 use crate::postgres::{OS_USER, as_user};
 use crate::process;
 use crate::reaper::Reaper;
@@ -77,9 +77,9 @@ impl PgBouncer {
         }
     }
 
-    fn text(&self, server: &Server, port: u16, userlist: &Path) -> Result<String> {
+    fn text(&self, address: &str, server: &Server, port: u16, userlist: &Path) -> Result<String> {
         let local = self.socket_dir.as_ref().map(|folder| folder.display().to_string());
-        let host = local.as_deref().unwrap_or("127.0.0.1");
+        let host = local.as_deref().unwrap_or(address);
         // Older versions refuse to start with a key that they do not know.
         let prepared = if self.keeps_prepared()? { "max_prepared_statements = 200\n" } else { "" };
         Ok(format!(
@@ -100,15 +100,25 @@ impl PgBouncer {
 impl Proxy {
     /// Starts a PgBouncer before `server`.
     pub(crate) async fn pgbouncer(server: &Server, config: &PgBouncer) -> Result<Self> {
+        Self::pgbouncer_at(Location::Local, "127.0.0.1", server, config).await
+    }
+
+    /// Starts a PgBouncer at `location`, from where `server` has this address.
+    pub(crate) async fn pgbouncer_at(
+        location: Location<'_>,
+        address: &str,
+        server: &Server,
+        config: &PgBouncer,
+    ) -> Result<Self> {
         let folder = folder()?;
-        let port = free_port()?;
+        let (port, network) = (location.free_port()?, location.network());
         let (file, userlist) = (folder.path().join("pgbouncer.ini"), folder.path().join("users"));
         write(&userlist, &format!("\"{}\" \"{}\"\n", server.user, config.verifier))?;
-        write(&file, &config.text(server, port, &userlist)?)?;
-        let mut command = as_user(&config.program);
+        write(&file, &config.text(address, server, port, &userlist)?)?;
+        let mut command = location.command(&config.program);
         command.arg(&file);
         let version = version(&config.program, "--version")?;
-        let entrance = Server { name: "PgBouncer".to_owned(), port, ..server.clone() };
+        let entrance = Server { name: "PgBouncer".to_owned(), port, network, ..server.clone() };
         Self::start(command, entrance, version, folder).await
     }
 
@@ -116,7 +126,7 @@ impl Proxy {
     pub(crate) async fn haproxy(server: &Server) -> Result<Self> {
         let program = find("haproxy", None)?;
         let folder = folder()?;
-        let port = free_port()?;
+        let port = Location::Local.free_port()?;
         let file = folder.path().join("haproxy.cfg");
         let text = format!(include_str!("haproxy.cfg.in"), port = port, server_port = server.port);
         write(&file, &text)?;
@@ -210,8 +220,4 @@ fn write(path: &Path, text: &str) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }

@@ -2,17 +2,18 @@
 //! PostgreSQL's logical and streaming replication behind PgBouncer, or with another binary.
 
 mod systems;
-mod workloads;
+pub(super) mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
+use super::peer::Replication;
 use super::report::median;
 use super::writer::{PROCESSED, figure, run_pgbench};
 use crate::binary::Binary;
-use systems::{Replication, System};
+use systems::System;
 use workloads::{WORKLOADS, Workload};
 
 /// The pause after tables have been distributed, in which their shards move.
@@ -115,10 +116,11 @@ async fn measure(
         &format!("--protocol={}", options.protocol),
         &format!("--file={}", script.display()),
     ];
-    system.await_replicas().await?;
+    let marker = system.marker().await?;
+    marker.await_replicas().await?;
     let started = Instant::now();
     let output = run_pgbench(&endpoint, settings, &arguments).await?;
-    system.await_replicas().await?;
+    marker.await_replicas().await?;
     let logins_ms: f64 = figure(&output, "initial connection time = ")?;
     Ok(figure::<f64>(&output, PROCESSED)? / (started.elapsed().as_secs_f64() - logins_ms / 1_000.0))
 }

@@ -10,7 +10,8 @@ pub(super) struct Workload {
     pub(super) preparation: Option<&'static str>,
 }
 
-const SELECT: &str = "select balance from tenant where id = :k;";
+pub(crate) const SCHEMA: &str = include_str!("schema.sql");
+pub(crate) const SELECT: &str = "select balance from tenant where id = :k;";
 /// pgbench initializes `scale` for each client, so only a client's first transaction sets the parameter.
 const SELECT_SET: &str = r"\if :scale > 0
     \set scale 0
@@ -21,7 +22,7 @@ const SELECT_SET_LOCAL: &str = "begin;
     select set_config('app.tenant', :client_id::text, true);
     select balance from tenant where id = :k;
     commit;";
-const TENANT: &str = "begin;
+pub(crate) const TENANT: &str = "begin;
     select balance from tenant where id = :k;
     update tenant set balance = balance + 1 where id = :k;
     insert into entry (tenant, amount) values (:k, 1);
