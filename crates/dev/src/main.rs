@@ -151,8 +151,6 @@ enum Measured {
     Idle(bench::idle::Options),
     /// An online import under load, compared with `pg_dump | psql`.
     Import(bench::import::Options),
-    /// The CPU time that each page of the web console costs.
-    Console(bench::console::Options),
     /// The cost of idle databases for a busy one.
     Databases(bench::databases::Options),
     /// Transactions on distributed tables, beside the same on the primary.
@@ -264,7 +262,6 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Tpcc(options) => async_run(bench::tpcc::run(binary, options)),
         Measured::Idle(options) => async_run(bench::idle::run(binary, options)),
         Measured::Import(options) => async_run(bench::import::run(binary, options)),
-        Measured::Console(options) => async_run(bench::console::run(binary, options)),
         Measured::Databases(options) => async_run(bench::databases::run(binary, options)),
         Measured::Index(options) => async_run(bench::index::run(binary, options)),
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),

@@ -5,12 +5,10 @@
 //! are printed as a table and, if asked for, written as JSON; `docs/benchmarks.md` says what each figure means.
 
 pub mod backup;
-pub mod console;
 mod cpu;
 mod cpu_limit;
 mod cross_shard;
 pub mod databases;
-mod durability;
 mod endurance;
 pub mod hosts;
 pub mod idle;
@@ -102,9 +100,6 @@ pub struct Options {
     /// Servers of either system; the writer has three.
     #[arg(long, default_value_t = 2)]
     pub nodes: u16,
-    /// Measure only how long commits take in each durability class.
-    #[arg(long)]
-    pub durability: bool,
     /// Leave pglogical out.
     #[arg(long)]
     pub without_pglogical: bool,
@@ -131,9 +126,6 @@ impl Options {
 /// # Errors
 /// When a system cannot be set up, or rows do not arrive.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
-    if options.durability {
-        return durability::run(&binary, options.nodes).await;
-    }
     let mut report = Report::new(&options);
     // The settings of the agent's servers are those of both systems, so the mesh is always made.
     let native = System::native(&binary, options.nodes).await?;

@@ -3,7 +3,11 @@
 use std::process::Command;
 
 use synapsedb_dev::HttpPort;
-use synapsedb_dev::bench::console::CONFLICTS;
+
+/// Fills a node's conflict log to its default limit.
+const CONFLICTS: &str = "insert into synapsedb.conflict (at, schema_name, table_name, type, resolution, key)
+    select now() - interval '1 h', 'public', 'earlier', 'update_update', 'remote', jsonb_build_object('id', n)
+    from generate_series(1, 100000) n";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_page_and_action_works_in_a_browser() {
