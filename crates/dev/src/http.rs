@@ -26,3 +26,14 @@ pub(crate) fn builder() -> ClientBuilder {
     // The empty list avoids loading the system's root certificates.
     Client::builder().tls_certs_only([]).pool_max_idle_per_host(0).timeout(None)
 }
+
+/// The sum of the series of `name` that contain `labels`, in a response to `/metrics`.
+pub(crate) fn metric(text: &str, name: &str, labels: &str) -> f64 {
+    let values = text.lines().filter_map(|line| {
+        let (series, value) = line.rsplit_once(' ')?;
+        let series = series.strip_prefix(name)?;
+        let whole = series.is_empty() || series.starts_with('{');
+        (whole && series.contains(labels)).then(|| value.parse::<f64>().ok()).flatten()
+    });
+    values.sum()
+}

@@ -28,6 +28,7 @@ mod native;
 pub mod neighbors;
 pub mod node;
 pub mod outages;
+pub mod parallel_apply;
 pub mod place;
 pub mod ports;
 pub mod postgres;

@@ -425,13 +425,7 @@ impl Node {
             Ok((_, text)) => text,
             Err(error) => panic!("the metrics of node {}: {error:#}", self.number),
         };
-        let values = text.lines().filter_map(|line| {
-            let (series, value) = line.rsplit_once(' ')?;
-            let series = series.strip_prefix(name)?;
-            let whole = series.is_empty() || series.starts_with('{');
-            (whole && series.contains(labels)).then(|| value.parse::<f64>().ok()).flatten()
-        });
-        values.sum()
+        crate::http::metric(&text, name, labels)
     }
 
     /// Whether the agent reports that it is ready and has caught up with the other nodes.

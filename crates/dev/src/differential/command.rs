@@ -119,9 +119,12 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
             failed.push(path.display().to_string());
         }
     }
+    let usage = harness.target().parallel_apply_usage().await;
+    println!("{usage}");
     harness.finish().await?;
     ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
     refusals?;
+    usage.check()?;
     println!("no differences");
     Ok(())
 }

@@ -108,6 +108,10 @@ impl Harness {
         &self.reference
     }
 
+    pub(super) fn target(&self) -> &Target {
+        &self.target
+    }
+
     /// Keeps the data and the logs of a temporary cluster.
     pub(super) fn keep_data(&self) {
         self.temporary.iter().for_each(Cluster::keep);

@@ -97,7 +97,7 @@ impl Member {
     /// Returns the names and values of the counters of incidents.
     pub(super) async fn incident_counters(&self) -> Result<Vec<String>> {
         let mut counters = self.query("execute incident_counters").await?;
-        let metrics = self.request(Method::GET, "/metrics", None).await?;
+        let metrics = self.metrics().await?;
         for name in INCIDENT_METRICS {
             let count = counters.len();
             let series = metrics.lines().filter(|line| line.starts_with(name));
@@ -105,6 +105,10 @@ impl Member {
             ensure!(counters.len() > count, "{} does not have the metric {name}", self.name);
         }
         Ok(counters.iter().map(|counter| format!("{}: {counter}", self.name)).collect())
+    }
+
+    pub(super) async fn metrics(&self) -> Result<String> {
+        self.request(Method::GET, "/metrics", None).await
     }
 
     pub(super) async fn is_primary(&self) -> bool {

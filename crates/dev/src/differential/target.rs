@@ -18,6 +18,7 @@ use super::reference;
 use super::sandbox::{self, Sandbox};
 use crate::client::{Server, Session};
 use crate::eventually::try_eventually;
+use crate::parallel_apply::Usage;
 
 /// The time allowed for a node to catch up, or to become eligible for a switchover.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -131,6 +132,15 @@ impl Target {
     /// Returns the incident counters of all nodes, which cannot be attributed to a schema.
     pub(super) async fn incident_counters(&self) -> Result<Vec<String>> {
         Ok(try_join_all(self.members.iter().map(Member::incident_counters)).await?.concat())
+    }
+
+    /// Omits the agents that do not respond.
+    pub(super) async fn parallel_apply_usage(&self) -> Usage {
+        let mut usage = Usage::default();
+        for member in &self.members {
+            usage.sample(member.id, &member.metrics().await.unwrap_or_default());
+        }
+        usage
     }
 
     /// Discards the quarantined changes of failed scenarios, and returns the first causes.

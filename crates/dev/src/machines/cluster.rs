@@ -169,14 +169,19 @@ impl HostCluster {
     /// # Errors
     /// The agent does not respond, or not with success and JSON.
     pub async fn try_http(&self, host: u8, path: &str) -> Result<Value, String> {
+        let text = self.try_http_text(host, path).await?;
+        serde_json::from_str(&text).map_err(|error| format!("GET {path} on host {host}: {error}"))
+    }
+
+    pub(crate) async fn try_http_text(&self, host: u8, path: &str) -> Result<String, String> {
         let (network, url) = (self.network(host), format!("http://127.0.0.1:8080{path}"));
-        let get = move || -> Result<Value> {
+        let get = move || -> Result<String> {
             // The thread of a new client inherits the namespace.
             let client = crate::http::builder().no_proxy().timeout(HTTP_TIMEOUT).build()?;
             let response = client.get(url).send()?;
             let (status, text) = (response.status(), response.text()?);
             ensure!(status.is_success(), "{status}: {text}");
-            Ok(serde_json::from_str(&text)?)
+            Ok(text)
         };
         let response = tokio::task::spawn_blocking(move || in_network(&network, get)).await;
         require(host, response).map_err(|error| format!("GET {path} on host {host}: {error:#}"))

@@ -17,6 +17,7 @@ pub use self::faults::Fault;
 use self::load::Load;
 use crate::Binary;
 use crate::machines::HostCluster;
+use crate::parallel_apply::Usage;
 
 /// The hosts of the initial cluster.
 const NODES: [u8; 3] = [1, 2, 3];
@@ -64,6 +65,7 @@ pub async fn soak(hosts: &HostCluster, options: &Options, seed: u64) -> Result<(
     hosts.create(3).await;
     let load = Load::start(hosts, &mut rng).await?;
     await_healthy(hosts, &NODES).await?;
+    let mut usage = Usage::default();
     for (index, step) in steps.iter().enumerate() {
         let (started_at, primary) = (Instant::now(), hosts.primary(1).await);
         let victim = step.victim(primary);
@@ -83,10 +85,17 @@ pub async fn soak(hosts: &HostCluster, options: &Options, seed: u64) -> Result<(
             hosts.primary(1).await,
             load.acknowledged()
         );
+        for host in NODES {
+            if let Ok(metrics) = hosts.try_http_text(host, "/metrics").await {
+                usage.sample(host.into(), &metrics);
+            }
+        }
     }
     let power_losses = steps.iter().filter(|step| step.fault.is_power_loss()).count();
     println!("{} faults, including {power_losses} power losses", steps.len());
-    load.finish(hosts, &NODES).await
+    println!("at least {usage}");
+    load.finish(hosts, &NODES).await?;
+    usage.check()
 }
 
 /// Waits until `synapsedb status` has succeeded on each of the hosts.

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
 use synapsedb_dev::shared::Exclusive;
-use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually, parallel_apply};
 
 use cases::{AT_ONCE, CASES, Case, TABLES};
 
@@ -154,6 +154,14 @@ async fn check(cluster: &Cluster, cases: &[&Case], times: Times) {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     cluster.equal_rows_within(EQUAL_TIMEOUT).await.unwrap();
+    if parallel_apply::is_forced() {
+        let mut count = 0.0;
+        for node in cluster.nodes() {
+            count += node.metric(parallel_apply::TRANSACTIONS, "").await;
+        }
+        println!("{count} transactions applied in parallel");
+        assert!(count > 0.0, "parallel apply was forced without effect");
+    }
 }
 
 /// A cluster whose nodes have clocks of their own, or why there is none.
