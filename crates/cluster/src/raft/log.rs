@@ -27,11 +27,17 @@ pub(super) struct Log {
     state: watch::Receiver<Arc<ClusterState>>,
     /// The entries that were stored last.
     latest: Arc<Mutex<VecDeque<Entry>>>,
+    appended: watch::Sender<Option<LogId<u64>>>,
 }
 
 impl Log {
     pub(super) fn new(store: Store, state: watch::Receiver<Arc<ClusterState>>) -> Self {
-        Self { store, state, latest: Arc::default() }
+        Self { store, state, latest: Arc::default(), appended: watch::Sender::new(None) }
+    }
+
+    /// Follows the last entry that has been stored since the agent started.
+    pub(super) fn watch_appended(&self) -> watch::Receiver<Option<LogId<u64>>> {
+        self.appended.subscribe()
     }
 
     fn remember(&self, entry: Option<Entry>) {
@@ -116,6 +122,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         } else {
             self.store.write(move |transaction| store::put_entries(transaction, &entries)).await?;
         }
+        self.appended.send_replace(last.as_ref().map(|entry| entry.log_id));
         self.remember(last);
         // The write is durable when it returns: openraft may count this node's copy.
         flushed.log_io_completed(Ok(()));

@@ -245,8 +245,9 @@ pub async fn new(
     store.register(&mut metrics);
     let (decided, decisions) = watch::channel(loaded.decisions);
     let (machine, applied, state) = machine::Machine::new(store.clone(), loaded.applied, decided);
-    let network = network::Network::new(peers.clone(), &identity, state.clone());
     let (log, jobs) = (log::Log::new(store.clone(), state.clone()), machine.jobs());
+    let network =
+        network::Network::new(peers.clone(), &identity, state.clone(), &log, &mut metrics);
     let raft = RaftNode::new(me, openraft_config, network, log, machine)
         .await
         .with_context(|| format!("could not start Raft from {}", file.display()))?;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::error::{
-    InstallSnapshotError, RPCError, RaftError, RemoteError, Timeout, Unreachable,
+    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Timeout, Unreachable,
 };
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
@@ -15,6 +15,8 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, EmptyNode, LogId, RPCTypes, RaftNetwork, RaftNetworkFactory};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use synapsedb_core::ids::NodeId;
@@ -22,6 +24,7 @@ use synapsedb_core::state::{ClusterState, Level};
 use tokio::sync::watch;
 use uuid::Uuid;
 
+use super::log::Log;
 use super::machine::TypeConfig;
 use super::{Shared, election, node_id};
 use crate::identity::Identity;
@@ -48,6 +51,8 @@ pub(super) struct Network {
     me: NodeId,
     uuid: Uuid,
     state: watch::Receiver<Arc<ClusterState>>,
+    appended: watch::Receiver<Option<LogId<u64>>>,
+    superseded: Counter,
 }
 
 /// The way to one follower.
@@ -79,8 +84,16 @@ impl Network {
         peers: peers::Handle,
         identity: &Identity,
         state: watch::Receiver<Arc<ClusterState>>,
+        log: &Log,
+        metrics: &mut Registry,
     ) -> Self {
-        Self { peers, me: identity.node, uuid: identity.uuid, state }
+        let (appended, superseded) = (log.watch_appended(), Counter::default());
+        metrics.register(
+            "synapsedb_raft_superseded_heartbeats",
+            "Heartbeats whose response the leader did not await, because it had a new entry to send",
+            superseded.clone(),
+        );
+        Self { peers, me: identity.node, uuid: identity.uuid, state, appended, superseded }
     }
 }
 
@@ -131,13 +144,27 @@ impl Client {
 }
 
 impl RaftNetwork<TypeConfig> for Client {
+    /// openraft makes one call per follower at a time, so a heartbeat would delay a new entry by up to a round trip.
+    /// The heartbeat is then reported as lost. This happens at most once for each entry that the follower has.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, EmptyNode, RaftError<u64>>> {
-        self.call(APPEND, RPCTypes::AppendEntries, request, option.hard_ttl().max(APPEND_TIMEOUT))
-            .await
+        let (mut appended, called) = (self.network.appended.clone(), self.called);
+        let is_heartbeat =
+            request.entries.is_empty() && request.prev_log_id == *appended.borrow_and_update();
+        let timeout = option.hard_ttl().max(APPEND_TIMEOUT);
+        tokio::select! {
+            biased;
+            response = self.call(APPEND, RPCTypes::AppendEntries, request, timeout) => return response,
+            Ok(()) = appended.changed(), if is_heartbeat => {}
+        }
+        // The follower has had no time to respond, so it does not count as silent.
+        self.called = called;
+        self.network.superseded.inc();
+        let reason = AnyError::error("a new entry has superseded the heartbeat");
+        Err(RPCError::Network(NetworkError::new(&reason)))
     }
 
     async fn install_snapshot(
