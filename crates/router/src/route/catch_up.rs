@@ -39,7 +39,7 @@ pub(crate) async fn find(
     place: Placement,
     deadline: Instant,
 ) -> Result<Rc<Address>, RouteError> {
-    let positions = routes.query_positions(&reading.database).await;
+    let positions = routes.query_positions(reading).await;
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
             let mut others = routes.readers_but(address.node, &reading.database);
