@@ -492,6 +492,11 @@ impl Handle {
             .unwrap_or_default()
     }
 
+    /// Whether the round trip to `node` is longer than within a data center.
+    pub fn is_distant(&self, node: NodeId) -> bool {
+        self.link(node).is_ok_and(|link| !link.round_trip.delay().is_zero())
+    }
+
     /// Whether `node` responds at its current address.
     pub(crate) async fn responds(&self, node: NodeId) -> bool {
         let timeout = self.shared.config.connect_timeout();

@@ -2,21 +2,37 @@
 //!
 //! A router uses the servers of all nodes, so every agent announces the DDL that its own server commits or applies. A
 //! router also announces the DDL of its clients before it responds, so that their next connection sees the change.
+//!
+//! During a *series* of DDL, a distant router promises to treat its caches of relations as outdated for a short time.
+//! Until that promise expires, clients do not wait for the announcements to that router.
 
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use synapsedb_cluster::postgres::schema_changes::SchemaChange;
 use synapsedb_cluster::runtime::tick::lease_clock_ms;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::Level;
 use tokio::time::{sleep, timeout};
 
+use super::Routes;
 use super::cluster::Cluster;
 use super::positions::away;
 
 const SERVICE: &str = "router.schema_change";
+/// Like [`SERVICE`] for a change of relations, and also obtains a promise.
+const SERIES_SERVICE: &str = "router.schema_series";
+/// DDL that follows other DDL within this time belongs to a series.
+const SERIES_GAP_MS: u64 = 500;
+/// How long a router keeps its promise, from the arrival of the request.
+const PROMISE_MS: u64 = 1000;
+/// How long the promise is relied on, from the start of the request. The difference allows for clock drift.
+const RELIED_ON_MS: u64 = 900;
 /// How long an announcement waits for an agent.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The minimum interval between the announcements of the local server's DDL.
@@ -32,12 +48,37 @@ pub(crate) struct SchemaVersion {
     relations: AtomicU64,
     routines: AtomicU64,
     changed_ms: AtomicU64,
+    /// The end of this router's promise, or 0.
+    promised_until_ms: AtomicU64,
+    /// Until when the promises of other routers are relied on.
+    promises: Mutex<BTreeMap<NodeId, u64>>,
+    /// When a client of this router last changed relations.
+    client_ddl_ms: AtomicU64,
 }
 
 impl SchemaVersion {
-    /// Changes with any DDL.
+    /// Changes with any DDL, and with every call while this router's promise lasts.
     pub(crate) fn relations(&self) -> u64 {
-        self.relations.load(Ordering::Acquire)
+        // In this order: a caller that sees the version after a promise also sees the promise.
+        let version = self.relations.load(Ordering::Acquire);
+        let until_ms = self.promised_until_ms.load(Ordering::Acquire);
+        if until_ms == 0 {
+            return version;
+        } else if lease_clock_ms() >= until_ms {
+            let _ = self.promised_until_ms.compare_exchange(
+                until_ms,
+                0,
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            );
+        }
+        // The counter skips the result, so no other call returns it.
+        self.relations.fetch_add(2, Ordering::AcqRel) + 1
+    }
+
+    fn promise(&self, until_ms: u64) {
+        self.promised_until_ms.fetch_max(until_ms, Ordering::AcqRel);
+        self.advance(SchemaChange::Relations);
     }
 
     /// Changes with routines and the objects that call them.
@@ -64,6 +105,44 @@ pub(crate) fn serve(cluster: &Cluster) {
         schema.advance(change);
         Ok(())
     });
+    peers.serve_json(
+        SERIES_SERVICE,
+        &cluster.schema,
+        async |schema: Arc<SchemaVersion>, _, (): ()| {
+            schema.promise(lease_clock_ms() + PROMISE_MS);
+            Ok(())
+        },
+    );
+}
+
+/// Announces DDL that a client has committed. Returns when no responsive router relies on an older cache.
+pub(crate) async fn announce_for_client(routes: &Rc<Routes>, change: SchemaChange) {
+    let (cluster, now_ms) = (&routes.cluster, lease_clock_ms());
+    let Some(peers) = &cluster.peers else { return };
+    let is_series = change == SchemaChange::Relations
+        && now_ms < cluster.schema.client_ddl_ms.swap(now_ms, Ordering::Relaxed) + SERIES_GAP_MS;
+    let (mut ordinary, mut requests) = (Vec::new(), Vec::new());
+    for node in peers.others().into_iter().filter(|node| routes.answers(*node)) {
+        let has_promised =
+            cluster.schema.promises.lock().get(&node).is_some_and(|until_ms| now_ms < *until_ms);
+        if !is_series || !peers.is_distant(node) || peers.level_of(node) < Some(Level::CONTAINMENT)
+        {
+            ordinary.push(node);
+        } else if has_promised {
+            routes.servers.events.spawn(request_promise(Rc::clone(routes), node));
+        } else {
+            requests.push(request_promise(Rc::clone(routes), node));
+        }
+    }
+    let announced = announce(cluster, change, |node| ordinary.contains(&node));
+    let _ = tokio::join!(announced, timeout(CALL_TIMEOUT, join_all(requests)));
+}
+
+async fn request_promise(routes: Rc<Routes>, node: NodeId) {
+    let Some(peers) = &routes.cluster.peers else { return };
+    let until_ms = lease_clock_ms() + RELIED_ON_MS;
+    let response = peers.call_json::<()>(node, SERIES_SERVICE, &(), CALL_TIMEOUT).await;
+    routes.cluster.schema.promises.lock().insert(node, response.map_or(0, |()| until_ms));
 }
 
 /// Invalidates the caches of the other agents that are `reachable`.
@@ -102,5 +181,24 @@ pub(crate) async fn follow_server(cluster: &Cluster) {
         cluster.schema.advance(change);
         announce(cluster, change, |node| away(cluster, node).is_none()).await;
         sleep(INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn no_version_from_before_the_end_of_a_promise_is_returned_again() {
+        let schema = SchemaVersion::default();
+        let mut versions = BTreeSet::from([schema.relations()]);
+        schema.promise(u64::MAX);
+        assert!((0..3).all(|_| versions.insert(schema.relations())));
+        schema.promised_until_ms.store(1, Ordering::Release);
+        assert!((0..2).all(|_| versions.insert(schema.relations())));
+        assert_eq!(schema.relations(), schema.relations(), "caches are valid again");
+        assert_eq!(schema.routines(), 0);
     }
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use synapsedb_cluster::postgres::schema_changes::SchemaChange;
 use synapsedb_pg::sql::traits::Flags;
 
-use crate::route::schema_version::announce;
+use crate::route::schema_version::{announce, announce_for_client};
 use crate::session::context::SessionContext;
 
 /// The DDL of a session that other routers do not know yet.
@@ -58,7 +58,7 @@ impl DdlAnnouncement {
 
     pub(crate) async fn announce(&mut self, context: &SessionContext) {
         if let Some(change) = self.due.take() {
-            announce(context.cluster(), change, |node| context.worker.routes.answers(node)).await;
+            announce_for_client(&context.worker.routes, change).await;
         }
     }
 }
