@@ -2,12 +2,14 @@
 //! preceded them, and has the barriers lifted after the transaction's DDL.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use synapsedb_core::deadlock::DdlBlocker;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
@@ -16,17 +18,22 @@ use synapsedb_pg::client::Client;
 use tokio::time::sleep;
 
 use super::agent::{ATTEMPT, Agent, PAUSE, Request, UNRESPONSIVE_AFTER};
-use super::barrier::{self, Raise, Raised};
+use super::barrier::{self, Raise, Raised, TableName};
 use super::sessions;
 
 /// Exceeds the longest attempt to raise a barrier.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The position of each peer's last write, or `None` for a peer that is lost.
+type LastWrites = Vec<(NodeId, Option<Lsn>)>;
+
 /// The drains of one transaction.
 struct Drain<'a> {
     agent: &'a Agent,
     xid: i64,
-    barrier: u64,
+    barrier: AtomicU64,
+    /// The DDL that the peers are known to have applied; `None` until the first barrier is requested.
+    applied_ddl: Mutex<Option<VersionVector>>,
 }
 
 /// Never returns.
@@ -38,7 +45,8 @@ pub(super) async fn run(agent: &Agent) {
             if let (Some(xid), Some(_)) = (request.xid, request.ticket)
                 && served.insert(xid)
             {
-                drains.push(Drain { agent, xid, barrier: rand::random() }.run());
+                let barrier = AtomicU64::new(rand::random());
+                drains.push(Drain { agent, xid, barrier, applied_ddl: Mutex::default() }.run());
             }
         }
         tokio::select! {
@@ -59,15 +67,19 @@ impl Drain<'_> {
         }
         // If this fails, the barriers expire.
         if let Ok(positions) = self.agent.ddl_positions().await {
-            self.call_peers(barrier::LIFT, &(self.barrier, positions.get(self.agent.node))).await;
+            self.call_peers(barrier::LIFT, &(self.barrier(), positions.get(self.agent.node))).await;
         }
         self.xid
+    }
+
+    fn barrier(&self) -> u64 {
+        self.barrier.load(Ordering::Relaxed)
     }
 
     async fn keep_barriers(&self) {
         loop {
             sleep(ATTEMPT).await;
-            self.call_peers(barrier::KEEP, &self.barrier).await;
+            self.call_peers(barrier::KEEP, &self.barrier()).await;
         }
     }
 
@@ -139,11 +151,8 @@ impl Drain<'_> {
         let rows = session.query_again(sql, &[&pid, &request.tables, &request.schemas]).await?;
         if !rows.is_empty() && !agent.peers().is_empty() {
             let after = agent.ddl_positions().await?;
-            // No node stops its writers while another is still catching up.
-            let mut raise = Raise { id: self.barrier, after, tables: Vec::new() };
-            self.raise_everywhere(pid, &raise).await;
-            raise.tables = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-            let positions = self.raise_everywhere(pid, &raise).await;
+            let tables = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+            let positions = self.raise_barriers(pid, after, tables).await;
             sessions::rename(session, &name("applying")).await?;
             self.apply(pid, &positions).await;
             agent.drains.inc();
@@ -151,8 +160,66 @@ impl Drain<'_> {
         sessions::rename(session, &name("done")).await
     }
 
-    /// Returns the position of each peer's last write, or `None` for a peer that is lost.
-    async fn raise_everywhere(&self, pid: u32, request: &Raise) -> Vec<(NodeId, Option<Lsn>)> {
+    /// Takes one round of calls, unless a peer has open writers or lacks the DDL up to `after`.
+    async fn raise_barriers(
+        &self,
+        pid: u32,
+        after: VersionVector,
+        tables: Vec<TableName>,
+    ) -> LastWrites {
+        let applied_ddl = self.applied_ddl.lock().replace(VersionVector::new());
+        let mut request = Raise { id: self.barrier(), after, tables };
+        let (mut positions, mut have_caught_up) =
+            (None, applied_ddl.as_ref() == Some(&request.after));
+        // Only the first barrier can be withdrawn, because no statement relies on it yet.
+        if applied_ddl.is_none() {
+            (positions, have_caught_up) = self.raise_once(&request).await;
+            if !have_caught_up {
+                // The ID changes first: a lifted barrier must never be used again, even if this future is dropped.
+                request.id = rand::random();
+                let withdrawn = self.barrier.swap(request.id, Ordering::Relaxed);
+                self.call_peers(barrier::LIFT, &(withdrawn, Lsn::ZERO)).await;
+            }
+        }
+        if !have_caught_up {
+            // No node stops its writers while another is still catching up.
+            let catch_up =
+                Raise { id: request.id, after: request.after.clone(), tables: Vec::new() };
+            self.raise_everywhere(pid, &catch_up).await;
+        }
+        *self.applied_ddl.lock() = Some(request.after.clone());
+        match positions {
+            Some(positions) => positions,
+            None => self.raise_everywhere(pid, &request).await,
+        }
+    }
+
+    /// Calls each running peer once. Returns the positions if all barriers are up, and whether all these peers have
+    /// the earlier DDL.
+    async fn raise_once(&self, request: &Raise) -> (Option<LastWrites>, bool) {
+        let peers = &self.agent.cluster.peers;
+        let (running, lost): (Vec<NodeId>, Vec<NodeId>) =
+            self.agent.peers().into_iter().partition(|node| self.agent.is_running(*node));
+        let call = |node| peers.call_json::<Raised>(node, barrier::RAISE, request, ATTEMPT / 2);
+        let responses = join_all(running.clone().into_iter().map(call)).await;
+        let mut positions: LastWrites = lost.into_iter().map(|node| (node, None)).collect();
+        let is_writer = |blocker: &DdlBlocker| matches!(blocker, DdlBlocker::Session { .. });
+        let mut is_complete = true;
+        for (node, response) in running.into_iter().zip(responses) {
+            match response {
+                Ok(Raised::Done(position)) => positions.push((node, Some(position))),
+                Ok(Raised::Waiting(blockers))
+                    if !blockers.is_empty() && blockers.iter().all(is_writer) =>
+                {
+                    is_complete = false;
+                }
+                Ok(Raised::Waiting(_)) | Err(_) => return (None, false),
+            }
+        }
+        (is_complete.then_some(positions), true)
+    }
+
+    async fn raise_everywhere(&self, pid: u32, request: &Raise) -> LastWrites {
         let raise = async |node| {
             let position = self.raise(pid, node, request).await;
             self.agent.drain_blockers.lock().remove(&(pid, node));
