@@ -140,21 +140,22 @@ where
     let (gather, mut next_batch) =
         (Duration::from_millis(recent.node.config.gather_max_ms), Instant::now());
     let is_outside_quorum = || durability.is_some_and(|it| it.is_outside_quorum(peer));
-    let mut sync_due = None;
+    let (applied, mut sent_awaited, mut sync_due) = (&recent.node.applied, Lsn::ZERO, None);
     loop {
-        // Shard owners wait for the rows, so only their syncs are batched.
-        let has_owners = recent.node.has_shard_owners();
-        if Instant::now() < next_batch && !has_owners && is_outside_quorum() {
-            tokio::time::sleep_until(next_batch).await;
+        // Shard owners and voters wait for the rows, so only their syncs are batched.
+        let needs_rows = recent.node.has_shard_owners() || recent.branches.are_in_use();
+        if Instant::now() < next_batch && !needs_rows && is_outside_quorum() {
+            let awaited = applied.awaited_after(request.origin, sent_awaited);
+            let _ = tokio::time::timeout_at(next_batch, awaited).await;
         }
-        next_batch = Instant::now() + gather;
+        (next_batch, sent_awaited) = (Instant::now() + gather, applied.awaited(request.origin));
         while let Some(piece) = reader.try_next_piece()? {
             write_piece(recent, io, piece).await?;
             sent = true;
         }
         let is_overdue = sync_due.is_some_and(|due| due <= Instant::now());
         if let Some(durability) = durability.filter(|_| std::mem::take(&mut sent) || is_overdue) {
-            let defers = has_owners && request.defers_syncs && !is_overdue && is_outside_quorum();
+            let defers = needs_rows && request.defers_syncs && !is_overdue && is_outside_quorum();
             sync_due = defers.then_some(sync_due.unwrap_or(next_batch));
             write_urgency(io, durability.hurry(), defers).await?;
         }

@@ -53,10 +53,21 @@ impl AppliedPositions {
     }
 
     /// Reports that a task waits for these positions, so that the apply workers do not let transactions gather.
+    /// This node's own position has the same effect on the streams to its peers.
     pub fn expedite(&self, target: impl IntoIterator<Item = (NodeId, Lsn)>) {
         self.awaited.send_if_modified(|awaited| {
             target.into_iter().filter(|(origin, lsn)| awaited.advance(*origin, *lsn)).count() > 0
         });
+    }
+
+    /// Discards the awaited positions. A position that is never reached would otherwise disable batching permanently.
+    pub fn clear_awaited(&self) {
+        self.awaited.send_replace(VersionVector::new());
+    }
+
+    /// The highest position of `origin` that a task has waited for.
+    pub fn awaited(&self, origin: NodeId) -> Lsn {
+        self.awaited.borrow().get(origin)
     }
 
     /// Returns when a task waits for a transaction of `origin` after `lsn`.

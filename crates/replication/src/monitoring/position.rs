@@ -145,6 +145,8 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     let received_ends = recent.spools.tail_ends();
     let received = recent.spools.tails();
     let published = received.get(recent.node.identity.node);
+    // The caller is about to wait for this position on another node.
+    recent.node.applied.expedite([(recent.node.identity.node, published)]);
     Ok(Position { read, published, applied, received, received_ends })
 }
 
@@ -170,7 +172,7 @@ async fn reach(
 ) -> Result<(), PositionError> {
     let recent = &parts.recent;
     let here = recent.node.identity.node;
-    recent.node.applied.expedite(target.iter().filter(|_| recent.node.has_shard_owners()));
+    recent.node.applied.expedite(target.iter().filter(|(origin, _)| *origin != here));
     let waited = timeout(within, async {
         let mut visible = recent.node.applied.watch_visible();
         let covered = |visible: &VersionVector| lacking(here, target, visible).is_none();
@@ -186,6 +188,8 @@ async fn reach(
         Ok(outcome) => outcome,
         Err(_) => Err(match lacking(here, target, &recent.node.applied.visible()) {
             Some((origin, target, applied)) => {
+                // A client's token can name any position.
+                recent.node.applied.clear_awaited();
                 PositionError::NotApplied { origin, applied, target }
             }
             None => PositionError::NotVisible(target.get(here)),

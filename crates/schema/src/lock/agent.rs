@@ -171,6 +171,8 @@ impl Agent {
         target: &VersionVector,
         limit: Duration,
     ) -> BTreeSet<DdlBlocker> {
+        let of_peers = target.iter().filter(|(origin, _)| *origin != self.node);
+        self.replication.applied().expedite(of_peers);
         let mut applied = self.replication.applied().watch_visible();
         let reached = async {
             while !self.lagging_workers(target).is_empty() && applied.changed().await.is_ok() {}

@@ -315,6 +315,7 @@ impl Run<'_> {
         let xid = xid.context("the prepared transaction was rolled back")?;
         self.attempt.xid.get_or_init(|| xid);
         seen.advance(gid.origin(), tail);
+        recent.node.applied.expedite([(gid.origin(), tail)]);
         let has_orphans = recent.terms.has_unreverted_orphans(gid.origin(), seen.get(gid.origin()));
         ensure!(!has_orphans.await?, "it has not reverted its orphans yet");
         Ok(seen)

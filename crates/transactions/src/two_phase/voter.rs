@@ -210,6 +210,7 @@ impl Vote<'_> {
         self.two_phase.recovery.await_ready(recent).await?;
         let mut visible = recent.node.applied.watch_visible();
         for (origin, lsn) in seen.iter().filter(|(origin, _)| *origin != self.here()) {
+            recent.node.applied.expedite([(origin, lsn)]);
             let mut progress = None;
             while visible.borrow_and_update().get(origin) < lsn {
                 self.set_activity(BranchActivity::CatchingUp { origin });
