@@ -259,7 +259,14 @@ impl Join {
         // The agent must not start on a partial copy.
         let _lock = PidFile::acquire(&dir.join("agent.pid"))?;
         Agents::new(cluster).admit(node, identity)?;
-        inheritance(cluster, identity, source, progress)?.install(&dir.join("agent.toml"))?;
+        let mut inherited = inheritance(cluster, identity, source, progress)?;
+        if inherited.remove_archiving() {
+            progress.warn(
+                "the new node does not inherit archive_mode, archive_command and archive_library, because each server \
+                 needs its own archive. Set them in its agent.toml if necessary",
+            );
+        }
+        inherited.install(&dir.join("agent.toml"))?;
         Seeding { cluster, identity, source, backup, earlier: None, timeout: self.timeout }
             .run(progress)
             .map(drop)

@@ -99,11 +99,11 @@ pub fn base_backup(config: &Config, source: &SourceServer, report: impl FnMut(&s
             .and_then(|()| std::fs::rename(staging(oid), &link))
             .with_context(|| format!("could not move a tablespace to {}", link.display()))?;
     }
-    config_files::disable_locations(dir)?;
+    config_files::isolate(dir)?;
     inherit_settings(config, source)
 }
 
-/// Gives a copy that lacks a `postgresql.conf` the settings of its source. Blocks.
+/// Gives a copy that lacks configuration files the settings of its source. Blocks.
 ///
 /// # Errors
 /// The source cannot be queried, or the file cannot be written.
@@ -117,7 +117,7 @@ pub fn inherit_settings(config: &Config, source: &SourceServer) -> Result<()> {
         psql.args(["-XAt", "--command", include_str!("file_settings.sql")]);
         let output = psql.output().context("could not run psql")?;
         succeeded("reading the settings of the source server", &output)?;
-        Ok(output.stdout)
+        Ok(config_files::disable(&output.stdout, &config_files::KEY_SETTINGS))
     })
 }
 

@@ -12,7 +12,7 @@ use super::{Binaries, Config, OsUser, encryption};
 use crate::os::files::write_atomic;
 
 /// The file with the agent's settings, included at the end of `postgresql.conf`.
-const CONF_FILE: &str = "synapsedb.conf";
+pub(super) const CONF_FILE: &str = "synapsedb.conf";
 /// The file with the agent's access rules.
 const HBA_FILE: &str = "synapsedb_hba.conf";
 /// The limit of replication slots, and of replication origins.

@@ -3,8 +3,10 @@
 select distinct on (pg_catalog.lower(name)) pg_catalog.format('%s = ''%s''', name,
     pg_catalog.replace(pg_catalog.regexp_replace(setting, E'([''\\\\])', E'\\1\\1', 'g'), E'\n', E'\\n'))
 from (
-    select 1, name, setting from pg_catalog.pg_file_settings where applied
+    select 1, name, setting, sourcefile from pg_catalog.pg_file_settings where applied
     union all
-    select 2, name, reset_val from pg_catalog.pg_settings where source = 'configuration file'
-) settings (precedence, name, setting)
+    select 2, name, reset_val, sourcefile from pg_catalog.pg_settings where source = 'configuration file'
+) settings (precedence, name, setting, sourcefile)
+-- The agent writes this file for each node.
+where coalesce(sourcefile, '') not like '%/synapsedb.conf'
 order by pg_catalog.lower(name), precedence

@@ -92,6 +92,23 @@ fn attach_with_debian_layout(node: &synapsedb_dev::Node) {
     );
 }
 
+/// Node 2 configures archiving in every file that a copy receives.
+async fn join_copy_of_archiving_node(cluster: &mut synapsedb_dev::Cluster) {
+    let (source, archiving) = (cluster.node(2), "archive_mode = on\narchive_command = 'true'\n");
+    let data = source.pgdata();
+    std::fs::write(data.join("site.conf"), format!("{archiving}work_mem = '7MB'\n")).unwrap();
+    for file in ["postgresql.conf", "postgresql.auto.conf"].map(|name| data.join(name)) {
+        let text = std::fs::read_to_string(&file).unwrap() + archiving + "include 'site.conf'\n";
+        std::fs::write(file, text).unwrap();
+    }
+    source.configure("postgres.settings.archive_command", "true");
+    cluster.join(Some(2));
+    cluster.wait_ready().await;
+    let inherited = "select count(*) from pg_file_settings where name like 'archive%'";
+    assert_eq!(cluster.node(3).agent_server().value(inherited).await, "0");
+    assert_eq!(cluster.node(3).value("show work_mem").await, "7MB");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
     let mut cluster = crate::cluster(1).await;
@@ -100,6 +117,7 @@ async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
     attach_with_debian_layout(source);
     cluster.start().await;
     source.agent_server().sql(&format!("alter system set port = {}", source.server().port)).await;
+    source.agent_server().sql("alter system set archive_mode = on").await;
     cluster.join(None);
     cluster.wait_ready().await;
     let copy = cluster.node(2);
@@ -111,6 +129,9 @@ async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
         "pg_stat_statements"
     );
 
+    join_copy_of_archiving_node(&mut cluster).await;
+
+    let copy = cluster.node(2);
     std::fs::create_dir(copy.folder().join("pgdata.before-reseed")).unwrap();
     crate::failover::says(&cluster, &["doctor"], "pgdata.before-reseed").await;
 

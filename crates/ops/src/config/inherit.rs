@@ -54,6 +54,19 @@ impl Inheritance {
         Ok(Self { local, configuration, files })
     }
 
+    /// Removes the parameters of PostgreSQL's WAL archiving, and returns whether there were any. A copy has the system
+    /// identifier and the WAL file names of its source, so it would corrupt the source's archive.
+    pub(crate) fn remove_archiving(&mut self) -> bool {
+        let count = self.local.len();
+        self.local.retain(|key, _| {
+            !matches!(
+                key::parameter(key),
+                Some("archive_mode" | "archive_command" | "archive_library")
+            )
+        });
+        self.local.len() < count
+    }
+
     /// Gives it to the node whose `agent.toml` is `file`. That node's agent must not be running. A repeated call
     /// preserves the operator's corrections to the file.
     ///

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::postgres::copy::{LoginRejected, PrivateServer};
-use synapsedb_cluster::postgres::{self, OsUser, prepared};
+use synapsedb_cluster::postgres::{self, OsUser, config_files, prepared};
 use synapsedb_cluster::runtime::wait::Expired;
 use synapsedb_pg::{client, quote};
 
@@ -24,6 +24,7 @@ pub(crate) async fn replay(
     plan.check_host(server.bin_dir.as_deref(), &server.data_dir, 1)?;
     let on_progress = |done, all| progress.report(&fetch_progress(done, all));
     plan.fetch(server.bin_dir.as_deref(), &server.data_dir, on_progress).await?;
+    config_files::isolate(&server.data_dir)?;
     let replayed = replay_fetched(plan, server, progress).await?;
     set_agent_password(&replayed).await?;
     Ok(replayed)

@@ -135,6 +135,7 @@ async fn recover(
 
 fn configure(plan: &Plan, dir: &Path) -> Result<()> {
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700))?;
+    config_files::isolate(dir)?;
     for (name, text) in REQUIRED_FILES {
         if !dir.join(name).exists() {
             std::fs::write(dir.join(name), text)?;
