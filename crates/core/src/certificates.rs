@@ -109,7 +109,7 @@ pub fn next_step(rotation: Option<&Rotation>, statuses: &Statuses) -> Step {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::state::{ClusterState, Command, Outcome, Refusal};
+    use crate::state::{ClusterState, Command, Outcome};
 
     fn rotation(phase: Phase) -> Rotation {
         Rotation { fingerprint: "new".to_owned(), certificate: String::new(), phase }
@@ -147,12 +147,11 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_excludes_other_rotations_and_new_nodes() {
+    fn a_rotation_excludes_other_rotations() {
         let mut state = ClusterState::default();
         let begin = |phase| Command::RotateCa { expected: None, next: Some(rotation(phase)) };
         assert_eq!(state.apply(&begin(Phase::Trust)), Outcome::Applied);
         assert_eq!(state.apply(&begin(Phase::Retire)), Outcome::Unchanged);
         assert_eq!(state.ca_rotation, Some(rotation(Phase::Trust)));
-        assert_eq!(state.next_node_id(None), Err(Refusal::CaRotation));
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::command::{Command, Outcome};
 pub use self::refusal::Refusal;
-use crate::certificates::Rotation;
+use crate::certificates::{Phase, Rotation};
 use crate::configuration::Configuration;
 use crate::database::{DatabasePositions, Databases};
 use crate::ddl_lock::DdlLock;
@@ -278,11 +278,9 @@ impl ClusterState {
     /// Checks that a node with an unused ID can be added.
     ///
     /// # Errors
-    /// The cluster is full, its CA is being rotated, or a member has the node's slot.
+    /// The cluster is full, its certificates are being replaced, or a member has the node's slot.
     pub fn check_new_node(&self, node: NodeId) -> Result<(), Refusal> {
-        if self.ca_rotation.is_some() {
-            return Err(Refusal::CaRotation);
-        }
+        self.check_rotation()?;
         if self.present().count() >= usize::from(NodeId::SLOTS) {
             return Err(Refusal::ClusterFull);
         }
@@ -291,6 +289,23 @@ impl ClusterState {
         }
         let rival = self.present().find(|(member, _)| member.slot() == node.slot());
         rival.map_or(Ok(()), |(member, _)| Err(Refusal::SlotInUse { node, member }))
+    }
+
+    /// Checks that the members still use the CA that issues the certificates of new nodes.
+    ///
+    /// # Errors
+    /// A rotation of the CA is past its first phase.
+    pub fn check_rotation(&self) -> Result<(), Refusal> {
+        if replaces_certificates(self.ca_rotation.as_ref()) {
+            Err(Refusal::CaRotation)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A member that has never been active.
+    pub fn unfinished_join(&self) -> Option<NodeId> {
+        self.present().find(|(_, member)| member.is_unfinished_join()).map(|(node, _)| node)
     }
 
     /// The member with this number if it is active.
@@ -349,7 +364,9 @@ impl ClusterState {
     }
 
     fn rotate_ca(&mut self, expected: &Option<Rotation>, next: &Option<Rotation>) -> Outcome {
-        let applies = self.ca_rotation == *expected && expected != next;
+        // A node that was admitted after the proposer's check might not trust the new CA.
+        let awaits_join = replaces_certificates(next.as_ref()) && self.unfinished_join().is_some();
+        let applies = self.ca_rotation == *expected && expected != next && !awaits_join;
         if applies {
             self.ca_rotation.clone_from(next);
         }
@@ -488,6 +505,7 @@ impl ClusterState {
             }
         } else {
             self.check_new_node(node)?;
+            self.check_turn(node)?;
         }
         self.members.insert(node, new);
         self.disown(node);
@@ -534,6 +552,9 @@ impl ClusterState {
     }
 
     fn remove(&mut self, node: NodeId) -> Result<Outcome, Refusal> {
+        if self.release(node) {
+            return Ok(Outcome::Applied);
+        }
         match self.known_present(node) {
             Ok(()) => {}
             Err(Refusal::RemovedMember { .. }) => return Ok(Outcome::Unchanged),
@@ -579,6 +600,10 @@ impl ClusterState {
         self.primary = primary;
         self.begin_epoch(primary);
     }
+}
+
+fn replaces_certificates(rotation: Option<&Rotation>) -> bool {
+    rotation.is_some_and(|rotation| rotation.phase != Phase::Trust)
 }
 
 fn changed(has_changed: bool) -> Outcome {

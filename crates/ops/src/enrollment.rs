@@ -29,6 +29,7 @@ pub fn tls_config(cluster: &Cluster, node: NodeId) -> tls::Config {
 /// The CA that issues the certificate in a join token, or `None` if the CA is external.
 pub(crate) fn token_issuer(
     cluster: &Cluster,
+    state: &ClusterState,
     source: &tls::Config,
     progress: &mut dyn Progress,
 ) -> Result<Option<Authority>> {
@@ -36,7 +37,7 @@ pub(crate) fn token_issuer(
     let is_shared = || {
         certificates::status(cluster).is_ok_and(|body| body.nodes.values().any(|it| it.shares_key))
     };
-    if find().is_err() && is_shared() {
+    if find().is_err() && state.ca_rotation.is_none() && is_shared() {
         // The error below has a better hint than a timeout.
         let _ = Agents::new(cluster)
             .wait(progress, "Waiting for the CA key", TIMEOUT, |_| find().map(drop));
@@ -44,6 +45,10 @@ pub(crate) fn token_issuer(
     match find() {
         Ok(authority) => Ok(Some(authority)),
         Err(_) if !source.issuing_ca()?.is_cluster_ca(cluster.cluster_id) => Ok(None),
+        Err(_) if state.ca_rotation.is_some() => bail!(
+            "cannot create a token while the CA is being rotated: this host does not have the old CA key. Nothing was \
+             changed. Use a member that has the key, or run `synapsedb cert rotate --finish` first"
+        ),
         Err(error) => bail!(
             "this host does not have the CA key: {error:#}. Nothing was changed. Run `synapsedb cert share` on a host \
              that has the key. If the key is lost, run `synapsedb cert rotate`; if it is kept offline, specify \
@@ -52,10 +57,17 @@ pub(crate) fn token_issuer(
     }
 }
 
-/// Whether the members have certificates from a CA that `files` do not trust. Earlier releases do not report their CA.
+/// Whether the members have certificates from a CA that `files` do not trust, or from a successor of their issuer.
+/// Earlier releases do not report their CA.
 pub(crate) fn is_outdated(cluster: &Cluster, files: &tls::Config) -> Result<bool> {
-    let trusted: Vec<String> =
+    let mut trusted: Vec<String> =
         Certificate::read_all(&files.ca)?.iter().map(Certificate::fingerprint).collect();
+    // A rotation appends the new CA to the trust file.
+    if let Ok(issuer) = files.issuing_ca()
+        && let Some(index) = trusted.iter().position(|ca| *ca == issuer.fingerprint())
+    {
+        trusted.truncate(index + 1);
+    }
     let members = certificates::status(cluster).unwrap_or_default().nodes;
     Ok(members.values().any(|member| !member.is_external && !trusted.contains(&member.ca)))
 }

@@ -9,7 +9,7 @@ use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::state::{ClusterState, Refusal};
+use synapsedb_core::state::{ClusterState, MemberStatus};
 
 use crate::client::agents::Agents;
 use crate::client::progress::Progress;
@@ -67,7 +67,7 @@ pub fn create_token(
     // A restore does not update a directory that only holds the certificate authority.
     cluster.restored = current_restore(&cluster);
     let state = Agents::new(&cluster).state()?;
-    ensure!(state.ca_rotation.is_none(), Refusal::CaRotation);
+    state.check_rotation()?;
     let has_data = |node: &&Node| cluster.node_dir(node.id).join("secrets").is_dir();
     let local = cluster.here().into_iter().chain(&cluster.nodes).find(has_data);
     let local = local.context("no node of the cluster has its directory on this host")?.id;
@@ -78,8 +78,11 @@ pub fn create_token(
         "the cluster no longer uses the CA in {}. Nothing was changed. Create the token on a member",
         cluster.data.display()
     );
-    let issuer =
-        if signing_request { None } else { enrollment::token_issuer(&cluster, &files, progress)? };
+    let issuer = if signing_request {
+        None
+    } else {
+        enrollment::token_issuer(&cluster, &state, &files, progress)?
+    };
     let node = enrollment::reserve_id(&cluster, state, &host.agent, progress)?;
     let names = std::slice::from_ref(&host.agent);
     let tls = enrollment::tls_files(&cluster, &files, issuer.as_ref(), node, names)?;
@@ -97,7 +100,7 @@ impl Join {
         let agents = Agents::new(cluster);
         self.await_earlier_join(cluster, source, progress)?;
         let state = agents.state()?;
-        let id = unfinished_join(&state).map_or_else(|| unused_id(cluster, &state), Ok)?;
+        let id = state.unfinished_join().map_or_else(|| unused_id(cluster, &state), Ok)?;
         progress.report(&format!("Adding node {id}"));
         let backup = self.backup(cluster, &state)?;
         let source = backup.as_ref().map(|backup| backup.record.copy.node.get()).or(source);
@@ -156,14 +159,14 @@ impl Join {
             cluster.data.display()
         );
         enrollment::require_certificate(cluster, node, self.certificate.as_deref())?;
-        let cluster =
-            &if is_seeded { cluster.clone() } else { self.update_members(cluster, id, progress)? };
+        let mut current = cluster.clone();
+        let admitted =
+            (!is_seeded).then(|| self.admit_in_turn(&mut current, token, progress)).transpose()?;
+        let cluster = &current;
         let agents = Agents::new(cluster);
         progress.report(&format!("Joining as node {id}"));
         let join = || {
-            if !is_seeded {
-                let backup = self.backup(cluster, &agents.state()?)?;
-                let source = backup.as_ref().map_or(token.source, |backup| backup.record.copy.node);
+            if let Some((source, backup)) = admitted {
                 self.copy(cluster, node, source, backup, progress)?;
             }
             if let Some(start) = start.filter(|_| supervisor::running(cluster).is_none()) {
@@ -190,36 +193,51 @@ impl Join {
         })
     }
 
-    /// Records the membership changes since the token was created. Waits for another host's join first, because each
-    /// join needs the agents of all other members.
-    fn update_members(
+    /// Has the cluster admit the node of a token, and returns its source. Waits for the joins of other hosts first,
+    /// because each join needs the agents of all other members.
+    fn admit_in_turn(
         &self,
-        cluster: &Cluster,
-        id: NodeId,
+        cluster: &mut Cluster,
+        token: &AcceptedToken,
         progress: &mut dyn Progress,
-    ) -> Result<Cluster> {
-        let agents = Agents::new(cluster);
-        let mut state = agents.state()?;
-        if !state.members.contains_key(&id)
-            && let Some(other) = unfinished_join(&state)
-        {
-            let activity = format!("Waiting for node {other}, which is still joining");
-            let waited = agents.wait(progress, &activity, self.timeout, |agents| {
-                state = agents.state()?;
-                ensure!(unfinished_join(&state).is_none(), "nodes join one at a time");
-                Ok(())
-            });
-            waited.with_context(|| {
-                format!("the cluster is unchanged. Retry when node {other} has joined or has been removed")
-            })?;
+    ) -> Result<(NodeId, Option<Backup>)> {
+        let id = token.node;
+        let predecessor = |state: &ClusterState| {
+            state.unfinished_join().filter(|_| !state.members.contains_key(&id))
+        };
+        loop {
+            let state = update_members(cluster, id)?;
+            let (agents, node) = (Agents::new(cluster), cluster.node(id.get())?);
+            if let Some(other) = predecessor(&state) {
+                let activity = format!("Waiting for node {other}, which is still joining");
+                let waited = agents.wait(progress, &activity, self.timeout, |agents| {
+                    ensure!(
+                        predecessor(&agents.state()?) != Some(other),
+                        "nodes join one at a time"
+                    );
+                    Ok(())
+                });
+                waited.with_context(|| {
+                    format!("the cluster is unchanged. Retry when node {other} has joined or has been removed")
+                })?;
+                continue;
+            }
+            agents.await_others(&state, id, self.timeout, progress).context(
+                "cannot join while a member is down. The cluster is unchanged. Start that member, or remove it with \
+                 `synapsedb node part` on another host, then repeat this command",
+            )?;
+            let backup = self.backup(cluster, &state)?;
+            let source = match &backup {
+                Some(backup) => backup.record.copy.node,
+                None => token_source(cluster, &state, token, progress)?,
+            };
+            match agents.admit(node, &node.first_identity(cluster)) {
+                Ok(()) => return update_members(cluster, id).map(|_| (source, backup)),
+                Err(_) if agents.state_now().is_some_and(|state| predecessor(&state).is_some()) => {
+                }
+                Err(error) => return Err(error),
+            }
         }
-        let mut current = cluster.clone();
-        // If this node has been removed, its admission fails with that reason.
-        if current.learn(&state) && current.node(id.get()).is_ok() {
-            layout::write_members(&current, id)?;
-            layout::save(&current)?;
-        }
-        Ok(current)
     }
 
     /// Waits for a seeded node whose join this command is not meant to resume. Without a supervisor, the earlier
@@ -232,7 +250,7 @@ impl Join {
     ) -> Result<()> {
         let agents = Agents::new(cluster);
         let is_seeded = |id: &NodeId| !cluster.is_spread() && cluster.node(id.get()).is_ok();
-        let Some(id) = unfinished_join(&agents.state()?).filter(is_seeded) else { return Ok(()) };
+        let Some(id) = agents.state()?.unfinished_join().filter(is_seeded) else { return Ok(()) };
         if supervisor::running(cluster).is_some() && source != Some(id.get()) {
             return Ok(());
         }
@@ -273,8 +291,40 @@ impl Join {
     }
 }
 
-fn unfinished_join(state: &ClusterState) -> Option<NodeId> {
-    state.present().find(|(_, member)| member.is_unfinished_join()).map(|(node, _)| node)
+/// The token's source, or another member if that node is no longer active.
+fn token_source(
+    cluster: &Cluster,
+    state: &ClusterState,
+    token: &AcceptedToken,
+    progress: &mut dyn Progress,
+) -> Result<NodeId> {
+    if state.active(token.source).is_some() {
+        return Ok(token.source);
+    }
+    let source = Agents::new(cluster).source(state, None, token.node, progress)?.id;
+    progress
+        .warn(&format!("node {} is no longer active; copying node {source} instead", token.source));
+    Ok(source)
+}
+
+/// Records the membership changes since the token of node `id` was created, and returns the cluster state.
+fn update_members(cluster: &mut Cluster, id: NodeId) -> Result<ClusterState> {
+    let state = Agents::new(cluster).state().with_context(|| {
+        format!(
+            "could not reach the cluster. If the hosts in the token are lost, remove {}, and join with a new token",
+            cluster.data.display()
+        )
+    })?;
+    ensure!(
+        state.members.get(&id).is_none_or(|member| member.status != MemberStatus::Removed),
+        "cannot use this token: node {id} was removed. The cluster is unchanged. Remove {}, and join with a new token",
+        cluster.data.display()
+    );
+    if cluster.learn(&state) {
+        layout::write_members(cluster, id)?;
+        layout::save(cluster)?;
+    }
+    Ok(state)
 }
 
 /// A restored cluster knows neither the removed nodes nor the unfinished joins, whose directories can still exist.

@@ -11,15 +11,27 @@ use crate::client::agents::Agents;
 use crate::client::progress::Progress;
 use crate::layout::{self, Cluster};
 
+/// What [`run`] has removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// A member.
+    Member,
+    /// The ID of an unused join token.
+    Reservation,
+}
+
 /// Removes a node, or resumes its removal. `timeout` limits each wait for other nodes.
 pub fn run(
     cluster: &Cluster,
     id: NodeId,
     timeout: Timeout,
     progress: &mut dyn Progress,
-) -> Result<()> {
+) -> Result<Removal> {
     let agents = Agents::new(cluster);
     let state = agents.state()?;
+    if state.reservations.contains_key(&id) {
+        return agents.change(&ChangeBody::Remove { node: id }).map(|()| Removal::Reservation);
+    }
     let Some(known) = state.members.get(&id) else {
         bail!("node {id} is not a member; nothing was changed");
     };
@@ -53,5 +65,5 @@ pub fn run(
     }
     let mut smaller = cluster.clone();
     smaller.nodes.retain(|node| node.id != id);
-    layout::save(&smaller)
+    layout::save(&smaller).map(|()| Removal::Member)
 }

@@ -41,7 +41,7 @@ const SERVER: &str = "seed.server";
 /// The service that sends the spools, as a tar archive.
 const SPOOLS: &str = "seed.spools";
 
-/// The service that sends the [`SourceDetails`] to a node that is reseeded.
+/// The service that sends the [`SourceDetails`] to a node that joins or is reseeded.
 const DETAILS: &str = "seed.details";
 
 /// What a copy needs from its source in addition to the server and the spools.
@@ -86,7 +86,7 @@ pub fn offer(cluster: &ClusterHandles, server: synapsedb_pg::Config, config: &Ag
         let (may, config) = (may_copy(&joining, &stream), config.clone());
         Box::pin(async move {
             if may && let Err(error) = send_details(&mut stream, config).await {
-                tracing::warn!(peer = %stream.peer, "could not respond to a node that is reseeded: {error:#}");
+                tracing::warn!(peer = %stream.peer, "could not respond to a joining node: {error:#}");
             }
         })
     });

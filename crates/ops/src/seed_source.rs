@@ -140,8 +140,10 @@ impl Link {
         match (self, earlier) {
             (Self::Local(source), _) => SourceDetails::read(source, earlier),
             (Self::Remote(source), Some((_, incarnation))) => source.details(incarnation),
-            // The token has given a new node the source's password.
-            (Self::Remote(_), None) => SourceDetails::read(config, None),
+            // An older source might not provide its password. The token contains that of the token's source.
+            (Self::Remote(source), None) => source
+                .details(seeding.identity.incarnation)
+                .or_else(|_| SourceDetails::read(config, None)),
         }
     }
 

@@ -124,9 +124,18 @@ pub enum Refusal {
     /// A new node would lack one of the CAs.
     #[error(
         "cannot add a node while the CA is being rotated. Nothing was changed. Run `synapsedb cert rotate --finish` \
-         first"
+         first, after removing any lost member with `synapsedb node part`"
     )]
     CaRotation,
+    /// Two unfinished joins would wait for each other's agents.
+    #[error(
+        "cannot add a node while node {node} is joining. Nothing was changed. Wait for that join, or cancel it with \
+         `synapsedb node part {node}`"
+    )]
+    JoinInProgress {
+        /// The joining node.
+        node: NodeId,
+    },
     /// A fenced node is never the primary.
     #[error(
         "node {node} is fenced. Nothing was changed. Run `synapsedb node resume {node}` to return it to service"

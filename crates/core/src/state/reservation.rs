@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterState, Outcome, Refusal, changed};
-use crate::ids::NodeId;
+use super::{Addresses, ClusterState, Member, MemberStatus, Outcome, Refusal, changed};
+use crate::ids::{Incarnation, NodeId};
 
 impl ClusterState {
     /// The reserved ID with which `host` can join now.
@@ -29,14 +29,75 @@ impl ClusterState {
         self.reservations = next.reservations;
         Ok(outcome)
     }
+
+    /// Admits the holders of tokens one at a time. Other admissions are exempt, because agents of earlier releases
+    /// must reach the same decision.
+    pub(super) fn check_turn(&self, node: NodeId) -> Result<(), Refusal> {
+        let joining = self.unfinished_join().filter(|_| self.reservations.contains_key(&node));
+        joining.map_or(Ok(()), |node| Err(Refusal::JoinInProgress { node }))
+    }
+
+    /// Returns whether the ID was reserved. It is recorded as removed, because its token contains a valid certificate.
+    pub(super) fn release(&mut self, node: NodeId) -> bool {
+        if self.reservations.remove(&node).is_none() {
+            return false;
+        }
+        let removed = Member {
+            uuid: String::new(),
+            incarnation: Incarnation::FIRST,
+            status: MemberStatus::Removed,
+            addresses: Addresses::default(),
+            system_identifier: String::new(),
+            postgres_version: 0,
+        };
+        self.members.insert(node, removed);
+        true
+    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::ids::Incarnation;
-    use crate::state::{Addresses, Command};
+    use crate::certificates::{Phase, Rotation};
+    use crate::state::Command;
+
+    fn admit(node: NodeId) -> Command {
+        let (uuid, addresses) = (node.to_string(), Addresses::default());
+        Command::AdmitMember { node, uuid, incarnation: Incarnation::FIRST, addresses }
+    }
+
+    fn reserve_for(state: &mut ClusterState, host: &str) -> NodeId {
+        state.reserve(Some(host), &BTreeMap::new()).unwrap();
+        state.reserved_id(host).unwrap()
+    }
+
+    #[test]
+    fn a_join_delays_other_joins_and_a_paused_rotation() {
+        let rotation = |phase| {
+            Some(Rotation { fingerprint: String::new(), certificate: String::new(), phase })
+        };
+        let mut state =
+            ClusterState { ca_rotation: rotation(Phase::Trust), ..ClusterState::default() };
+        let [node, second] = ["a", "b"].map(|host| reserve_for(&mut state, host));
+        assert_eq!(state.apply(&admit(node)), Outcome::Applied);
+        assert_eq!(state.apply(&admit(second)), Outcome::Refused(Refusal::JoinInProgress { node }));
+        let reissue =
+            Command::RotateCa { expected: rotation(Phase::Trust), next: rotation(Phase::Reissue) };
+        assert_eq!(state.apply(&reissue), Outcome::Unchanged);
+        state.members.get_mut(&node).unwrap().status = MemberStatus::Active;
+        assert_eq!(state.apply(&reissue), Outcome::Applied);
+        assert_eq!(state.apply(&admit(second)), Outcome::Refused(Refusal::CaRotation));
+    }
+
+    #[test]
+    fn a_released_id_is_never_used() {
+        let mut state = ClusterState::default();
+        let node = reserve_for(&mut state, "a");
+        assert_eq!(state.apply(&Command::RemoveMember { node }), Outcome::Applied);
+        assert!(matches!(state.apply(&admit(node)), Outcome::Refused(_)));
+        assert_ne!(reserve_for(&mut state, "a"), node);
+    }
 
     #[test]
     fn a_host_keeps_its_own_id_until_it_joins() {
@@ -48,12 +109,7 @@ mod tests {
         };
         let mut state = ClusterState::default();
         assert_eq!(["b", "c", "b", "a"].map(|host| reserve(&mut state, host)), [5, 6, 5, 4]);
-        state.apply(&Command::AdmitMember {
-            node,
-            uuid: "a".to_owned(),
-            incarnation: Incarnation::FIRST,
-            addresses: Addresses::default(),
-        });
+        state.apply(&admit(node));
         assert_eq!(reserve(&mut state, "a"), 7);
     }
 }

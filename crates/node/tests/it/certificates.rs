@@ -28,23 +28,29 @@ async fn any_member_adds_hosts_after_the_first_host_is_lost() {
     hosts.run(1, &["cert", "share"]).await;
     assert!(read(&hosts.data(1).join("audit.log")).contains("command=\"cert share\""));
     assert_eq!(hosts.log(2).matches("ca key received").count(), 1);
-    lose_first_host(&hosts).await;
-
-    let (four, five) = tokio::join!(token(&hosts, 2, 4), token(&hosts, 3, 5));
+    let (four, five) = tokio::join!(token(&hosts, 1, 4), token(&hosts, 3, 5));
     let id = |token: &str| serde_json::from_str::<Value>(token).unwrap()["node"].as_u64().unwrap();
     assert!([[5, 6], [6, 5]].contains(&[id(&four), id(&five)]));
-    assert_eq!(id(&token(&hosts, 3, 4).await), id(&four));
     let key = read(&hosts.data(2).join("ca/ca.key"));
-    // Tokens need not be used in the order of their IDs.
-    let mut tokens = [(4_u8, four), (5, five)];
-    tokens.sort_by_key(|(_, token)| std::cmp::Reverse(id(token)));
-    for (host, token) in tokens {
+    let files = [&four, &five].map(|token| {
         assert!(!token.contains(key.lines().nth(2).unwrap()));
-        let file = hosts.shared().join("token");
+        let file = hosts.shared().join(format!("token-{}", id(token)));
         fs::write(&file, token).unwrap();
-        hosts.run(host, &["node", "join", "--token", text(&file)]).await;
-        assert_eq!(hosts.server(host).value("select count(*) from item").await, "100");
-    }
+        file
+    });
+    let joins = files.each_ref().map(|file| ["node", "join", "--token", text(file)]);
+    hosts.power_off(&[1]);
+    await_failover(&hosts).await;
+    fails(&hosts, 4, &[&joins[0][..], &["--timeout", "1"]].concat(), "while a member is down")
+        .await;
+    hosts.run(2, &["node", "part", "1"]).await;
+    assert_eq!(id(&token(&hosts, 3, 4).await), id(&four));
+    assert!(hosts.run(2, &["node", "ls"]).await.contains("elsewhere"));
+    hosts.run(2, &["node", "part", "4"]).await;
+    assert!(!hosts.run(2, &["node", "ls"]).await.contains("elsewhere"));
+
+    // The source of the first token is the lost host.
+    tokio::join!(hosts.run(4, &joins[0]), hosts.run(5, &joins[1]));
     hosts.wait_healthy(4).await;
     hosts.run(4, &["backup", "now"]).await;
     hosts.run(4, &["backup", "point", "complete"]).await;
@@ -60,11 +66,13 @@ async fn any_member_adds_hosts_after_the_first_host_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotation_replaces_a_lost_ca_key() {
-    let Some(hosts) = crate::hosts(4) else { return };
+    let Some(hosts) = crate::hosts(5) else { return };
     create_without_sharing(&hosts).await;
     let outdated = hosts.shared().join("token");
     fs::write(&outdated, token(&hosts, 1, 4).await).unwrap();
-    lose_first_host(&hosts).await;
+    hosts.power_off(&[1]);
+    await_failover(&hosts).await;
+    assert!(hosts.run(2, &["node", "part", "1"]).await.contains("cert rotate"));
     let new_token = ["node", "token", "--host", "elsewhere"];
     fails(&hosts, 2, &new_token, "If the key is lost, run `synapsedb cert rotate`").await;
     fails(&hosts, 2, &["doctor"], "the host lacks the CA key").await;
@@ -79,7 +87,13 @@ async fn rotation_replaces_a_lost_ca_key() {
 
     fails(&hosts, 4, &["node", "join", "--token", text(&outdated)], "has been rotated").await;
     fs::remove_dir_all(hosts.data(4)).unwrap();
+
+    // A paused rotation admits nodes, but its end invalidates the unused tokens.
+    hosts.run(2, &["cert", "rotate"]).await;
+    fs::write(&outdated, token(&hosts, 2, 5).await).unwrap();
     hosts.join(4, 2, &[]).await;
+    hosts.run(4, &["cert", "rotate", "--finish"]).await;
+    fails(&hosts, 5, &["node", "join", "--token", text(&outdated)], "has been rotated").await;
     assert_eq!(hosts.server(4).value("select count(*) from item").await, "100");
 }
 
@@ -205,13 +219,11 @@ async fn create_without_sharing(hosts: &HostCluster) {
     hosts.wait_healthy(1).await;
 }
 
-async fn lose_first_host(hosts: &HostCluster) {
-    hosts.power_off(&[1]);
+async fn await_failover(hosts: &HostCluster) {
     eventually("another node is the primary", NOTICED, async || {
         (hosts.primary(2).await != 1).then_some(()).ok_or_else(|| "it is node 1".to_owned())
     })
     .await;
-    assert!(hosts.run(2, &["node", "part", "1"]).await.contains("cert rotate"));
 }
 
 fn join_with_offline_ca(cluster: &Cluster) {

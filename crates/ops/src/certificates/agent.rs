@@ -110,7 +110,10 @@ impl Agent {
 
     fn status(&self) -> Result<CertificateStatus> {
         let mut status = self.directory.status(&self.files, self.cluster.identity.cluster_id)?;
-        status.completed.clone_from(&self.completed.lock());
+        // Raft does not advance a rotation during a join.
+        if self.cluster.raft.state().unfinished_join() != Some(self.cluster.identity.node) {
+            status.completed.clone_from(&self.completed.lock());
+        }
         status.error.clone_from(&self.error.lock());
         Ok(status)
     }

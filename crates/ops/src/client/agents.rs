@@ -24,6 +24,8 @@ const POLL: Duration = Duration::from_millis(250);
 const TRIES: u32 = 5;
 /// How long a node that is to be copied may be not ready before the user is told.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an operation that needs all members waits for one that does not respond.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the agents may be without a leader before the user is told.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -154,6 +156,22 @@ impl<'a> Agents<'a> {
             }
             std::thread::sleep(POLL);
         }
+    }
+
+    /// Waits until the agents of all members except `id` respond.
+    pub(crate) fn await_others(
+        &self,
+        state: &ClusterState,
+        id: NodeId,
+        timeout: Timeout,
+        progress: &mut dyn Progress,
+    ) -> Result<()> {
+        self.wait(progress, "Contacting the other nodes", timeout.at_most(CONTACT_TIMEOUT), |_| {
+            let mut others = state.present().filter(|(other, _)| *other != id);
+            others.try_for_each(|(other, _)| {
+                json(self.cluster.node(other.get())?, "/raft/status").map(drop)
+            })
+        })
     }
 
     /// Whether every member but `not` knows `node` in this status.
@@ -347,7 +365,8 @@ impl<'a> Agents<'a> {
     /// All nodes, starting with those of this host. A request to a host that is powered off lasts until its timeout.
     fn local_first(&self) -> Vec<&'a Node> {
         let mut nodes: Vec<&'a Node> = self.cluster.nodes.iter().collect();
-        nodes.sort_by_cached_key(|node| !self.cluster.node_dir(node.id).is_dir());
+        let here = self.cluster.here();
+        nodes.sort_by_key(|node| !here.contains(node));
         nodes
     }
 

@@ -211,14 +211,7 @@ fn choose_source(
     state: &ClusterState,
 ) -> Result<(NodeId, Option<Backup>)> {
     let (agents, id) = (Agents::new(&local.cluster), local.node.id);
-    let timeout = ELECTION_TIMEOUT.min(Duration::from_secs(options.timeout_s));
-    let all_respond = agents.wait(journal, "Contacting the other nodes", timeout, |agents| {
-        let responding = agents.states();
-        let missing =
-            state.present().find(|(other, _)| *other != id && !responding.contains_key(other));
-        missing.map_or(Ok(()), |(other, _)| Err(anyhow::anyhow!("node {other} does not respond")))
-    });
-    all_respond.with_context(|| {
+    agents.await_others(state, id, options.timeout(), journal).with_context(|| {
         format!(
             "cannot reseed node {id} while another member is down, which may have received more of its transactions. \
              Nothing was changed. Start or remove that member"

@@ -97,5 +97,10 @@ fn ls(data: &DataDir) -> Result<ExitCode> {
         ]);
     }
     super::print_line(super::output::table(header, rows));
+    for (node, host) in &state.reservations {
+        super::print_line(format_args!(
+            "Node ID {node} is reserved for the join token of {host}; `synapsedb node part {node}` releases it."
+        ));
+    }
     Ok(ExitCode::SUCCESS)
 }

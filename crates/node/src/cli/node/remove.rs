@@ -24,9 +24,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let id = synapsedb_core::ids::NodeId::new(arguments.node)
         .with_context(|| format!("invalid node ID {}", arguments.node))?;
-    Progress::during(&format!("Removing node {id}"), |progress| {
+    let removal = Progress::during(&format!("Removing node {id}"), |progress| {
         part::run(&cluster, id, arguments.timeout.get(), progress)
     })?;
+    if removal == part::Removal::Reservation {
+        print_line(format_args!(
+            "Node ID {id} has been released, and its token can no longer be used to join."
+        ));
+        return Ok(ExitCode::SUCCESS);
+    }
     let directory = cluster.node_dir(id);
     let location = if cluster.is_spread() && !directory.exists() {
         "on its host".to_owned()
