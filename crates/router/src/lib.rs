@@ -146,10 +146,7 @@ impl Environment {
         development: bool,
     ) -> Self {
         let ClusterHandles { identity, tls, peers, gossip, raft } = cluster;
-        let mut files = tls.client_files(config.client_authority(), config.client_revocations());
-        if let Some(endpoint) = config.endpoint_certificate() {
-            (files.certificate, files.key) = endpoint;
-        }
+        let files = tls.client_files(config.client_authority(), config.client_revocations());
         Self {
             own: identity.node,
             state: raft.watch(),
@@ -196,7 +193,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
     let Environment { own, state, view, local, peers, replication, tls, tls_required, .. } =
         environment;
     let Environment { transactions, read_again, development, .. } = environment;
-    let tls = tls.map(|files| Certificates::load(files, &mut registry)).transpose()?;
+    let tls = tls.map(|files| Certificates::load(files, &config, &mut registry)).transpose()?;
     let reloader = Reloader::new(ActiveConfig::new(config), read_again);
     let permit = Permit::default();
     if peers.is_none() {

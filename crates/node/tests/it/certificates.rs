@@ -172,7 +172,7 @@ async fn a_company_ca_signs_joins_and_the_endpoints_have_their_own_certificate()
         save("endpoint.key", &key.serialize_pem())
     );
     fs::write(&config, read(&config).replace("[router]", &settings)).unwrap();
-    hosts.up(&[]).await;
+    start_without_endpoint_certificate(&hosts).await;
     let mismatch =
         ["config", "set", "router.tls_key_file", &save("other.key", &read(&tls.join("node.key")))];
     fails(&hosts, 1, &mismatch, "could not use the certificate").await;
@@ -204,6 +204,19 @@ async fn a_company_ca_signs_joins_and_the_endpoints_have_their_own_certificate()
         })
         .await;
     }
+}
+
+/// The file appears only after the node has started.
+async fn start_without_endpoint_certificate(hosts: &HostCluster) {
+    let (file, moved) = (hosts.shared().join("endpoint.crt"), hosts.shared().join("moved"));
+    fs::rename(&file, &moved).unwrap();
+    hosts.up(&[]).await;
+    let login = "host=127.0.0.1 port=5002 user=synapsedb sslmode=require";
+    let mut psql = hosts.machines().command(1, Path::new("psql"));
+    succeeds(psql.env("PGPASSWORD", PASSWORD).args([login, "-Xc", "select 1"])).unwrap();
+    let status = hosts.try_run(1, &["status"]).await.unwrap_or_else(|output| output);
+    assert!(status.contains("could not load the endpoint certificate"), "{status}");
+    fs::rename(moved, file).unwrap();
 }
 
 /// Three hosts of which only the first has the CA key, as in a cluster that an earlier release has created.

@@ -1,6 +1,5 @@
 //! The state that the task and the routes share, and the services for other members.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use parking_lot::Mutex;
 use synapsedb_cluster::audit::Entry;
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::tls::authority::Authority;
+use synapsedb_cluster::tls::clients::Files;
 use synapsedb_cluster::tls::{self, CaDirectory, Certificate};
 use synapsedb_core::certificates::{CertificateStatus, Phase, Statuses};
 use synapsedb_core::ids::NodeId;
@@ -26,7 +26,7 @@ pub(super) struct Agent {
     pub(super) cluster_name: String,
     pub(super) files: tls::Config,
     pub(super) directory: CaDirectory,
-    pub(super) endpoint_certificate: Option<PathBuf>,
+    pub(super) endpoint_certificate: Option<Files>,
     /// See [`CertificateStatus::completed`].
     pub(super) completed: Mutex<Option<(String, Phase)>>,
     /// See [`CertificateStatus::error`].
@@ -41,7 +41,9 @@ impl Agent {
             cluster_name: config.cluster.name.clone(),
             files: config.tls.clone(),
             directory: config.ca_dir(),
-            endpoint_certificate: config.router.endpoint_certificate().map(|(file, _)| file),
+            endpoint_certificate: config.router.endpoint_certificate().map(|(certificate, key)| {
+                Files { certificate, key, authority: None, revoked: None }
+            }),
             completed: Mutex::default(),
             error: Mutex::default(),
             warnings: Mutex::default(),

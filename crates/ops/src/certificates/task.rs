@@ -107,12 +107,15 @@ fn expiry_warnings(agent: &Agent) -> Result<Vec<String>> {
             "the CA has expired or expires within {WARNING_DAYS} days: replace it; see `synapsedb doctor`"
         ));
     }
-    if let Some(file) = &agent.endpoint_certificate
-        && Certificate::read(file)?.days_left() < WARNING_DAYS
-    {
+    let Some(files) = &agent.endpoint_certificate else { return Ok(warnings) };
+    if Certificate::read(&files.certificate).is_ok_and(|it| it.days_left() < WARNING_DAYS) {
         warnings.push(format!(
             "the endpoint certificate {} has expired or expires within {WARNING_DAYS} days: replace the file",
-            file.display()
+            files.certificate.display()
+        ));
+    } else if let Err(error) = files.load() {
+        warnings.push(format!(
+            "could not load the endpoint certificate: {error:#}. Correct the files; no restart is needed"
         ));
     }
     Ok(warnings)

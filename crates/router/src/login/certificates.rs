@@ -1,6 +1,7 @@
 //! The certificate that is presented to clients. It is reloaded when its files change.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,25 +12,43 @@ use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::tls::clients::{Files, LoadedCertificate, Stamp};
 
+use crate::config::Config;
+
 /// What clients are shown now, and where it comes from.
 pub(crate) struct Certificates {
     files: Files,
     now: RwLock<Arc<LoadedCertificate>>,
     /// The files, as they were when they were read last.
     read: RwLock<Vec<Stamp>>,
+    /// Whether `files` have never been usable.
+    uses_fallback: AtomicBool,
     expires: Gauge,
     reloads: Counter,
     failures: Counter,
 }
 
 impl Certificates {
-    /// Loads the files.
+    /// Loads the endpoint certificate. The node certificate is used if there is none, and until its files are usable.
     ///
     /// # Errors
-    /// One of them cannot be used; names it.
-    pub(crate) fn load(files: Files, registry: &mut Registry) -> Result<Self> {
+    /// The node certificate, the client CA or the revocation list cannot be used.
+    pub(crate) fn load(node: Files, config: &Config, registry: &mut Registry) -> Result<Self> {
+        let (files, fallback) = match config.endpoint_certificate() {
+            Some((certificate, key)) => (Files { certificate, key, ..node.clone() }, Some(node)),
+            None => (node, None),
+        };
         let read = RwLock::new(files.stamps());
-        let now = RwLock::new(Arc::new(files.load_at_startup()?));
+        let loaded = files.load_at_startup();
+        let uses_fallback = AtomicBool::new(loaded.is_err());
+        let loaded = match (loaded, fallback) {
+            (Err(error), Some(fallback)) => fallback.load_at_startup().inspect(|_| {
+                tracing::error!(
+                    "router: presenting the node certificate instead of the endpoint's: {error:#}"
+                );
+            }),
+            (loaded, _) => loaded,
+        };
+        let now = RwLock::new(Arc::new(loaded?));
         let (expires, reloads, failures) =
             (Gauge::default(), Counter::default(), Counter::default());
         let name = "synapsedb_router_certificate_expires_timestamp_seconds";
@@ -43,7 +62,7 @@ impl Certificates {
         let name = "synapsedb_router_certificate_reload_failures";
         let help = "Failed reloads of changed certificate files";
         registry.register(name, help, failures.clone());
-        let certificates = Self { files, now, read, expires, reloads, failures };
+        let certificates = Self { files, now, read, uses_fallback, expires, reloads, failures };
         certificates.tell_expiry();
         Ok(certificates)
     }
@@ -71,7 +90,9 @@ impl Certificates {
     /// Takes what the files hold, if they have changed and can be used; else everything stays as it was.
     fn look(&self) {
         let stamps = self.files.stamps();
-        if *self.read.read() == stamps {
+        let is_unchanged = *self.read.read() == stamps;
+        // Corrected permissions do not change the stamps.
+        if is_unchanged && !self.uses_fallback.load(Ordering::Relaxed) {
             return;
         }
         // Those that change while they are read are read again at the next look.
@@ -80,10 +101,12 @@ impl Certificates {
         match self.files.load() {
             Ok(served) => {
                 *self.now.write() = Arc::new(served);
+                self.uses_fallback.store(false, Ordering::Relaxed);
                 self.reloads.inc();
                 self.tell_expiry();
                 tracing::info!("router: reloaded the certificate from {file} for new connections");
             }
+            Err(_) if is_unchanged => {}
             Err(error) => {
                 self.failures.inc();
                 tracing::error!(
