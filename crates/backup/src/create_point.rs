@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use synapsedb_cluster::replication_service::ReplicationService as _;
+use synapsedb_cluster::runtime::wait::{REPORT_INTERVAL, Wait};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client;
+use synapsedb_replication::backlog;
 use time::OffsetDateTime;
+use tokio::time::{sleep, timeout};
 
 use super::context::BackupContext;
 use super::points::{self, Point};
@@ -15,8 +18,9 @@ use super::record::label;
 
 /// How long a node may take to say how far it is.
 const POSITION_WITHIN: Duration = Duration::from_secs(5);
-/// How long this node may take to apply what the others have committed.
-const APPLIED_WITHIN: Duration = Duration::from_secs(300);
+/// How long this node may make no progress in applying what the others have committed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Makes one in the WAL of this node, which is being archived, and writes it down when it is there.
 pub(super) async fn create(context: &BackupContext, name: &str) -> Result<Point> {
@@ -56,11 +60,30 @@ pub(super) async fn write_label(
     }
     // Its own commits are in its WAL, and before the point.
     target.remove(me);
-    let applied = context.replication.wait_for_position(me, target, APPLIED_WITHIN).await;
-    applied.map_err(|lacking| anyhow!("this node has not caught up with its peers: {lacking}"))?;
-    context.databases.catch_up(None, APPLIED_WITHIN).await?;
+    catch_up(context, &target).await.context("this node has not caught up with its peers")?;
     let client = client::connect(&context.postgres.local().named("synapsedb backup")).await?;
     let row = client.query_one(include_str!("restore_point.sql"), &[&label]).await?;
     let end: String = row.get(1);
     Ok((at, end.parse()?))
+}
+
+/// Waits until the main database has reached `target` and the other databases have caught up, unless apply stalls.
+async fn catch_up(context: &BackupContext, target: &VersionVector) -> Result<()> {
+    let (main, databases, me) = (&context.replication, &context.databases, context.identity.node);
+    let mut wait = Wait::unless_stalled(STALL_TIMEOUT);
+    let report = |text: &str| tracing::info!("catching up before the restore point: {text}");
+    while let Err(lacking) = main.wait_for_position(me, target.clone(), REPORT_INTERVAL).await {
+        let work = backlog::observe(main, databases).await;
+        wait.check(&work, report).with_context(|| lacking.to_string())?;
+        sleep(RETRY_INTERVAL).await;
+    }
+    // A repeated call would pursue newer positions.
+    let mut additional = std::pin::pin!(databases.catch_up(None, Duration::MAX));
+    loop {
+        if let Ok(result) = timeout(REPORT_INTERVAL, &mut additional).await {
+            return result;
+        }
+        let work = backlog::observe(main, databases).await;
+        wait.check(&work, report).context("an additional database lags; see `synapsedb status`")?;
+    }
 }

@@ -186,23 +186,36 @@ impl Backup {
     ) -> Result<Plan> {
         let (agents, node) = (Agents::new(cluster), cluster.node(self.record.copy.node.get())?);
         let now = agents.published(node.id).unwrap_or(Lsn::ZERO);
-        let mut wait = Wait::new(timeout);
+        let (mut wait, mut archived) = (Wait::new(timeout), None);
         loop {
-            let archive = api::post(node, "/backup/archive", &json!({})).unwrap_or_default();
-            let archived: Option<Lsn> =
-                archive["archived_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
+            let problem = request_archiving(node, &mut archived).err();
             if archived >= Some(now) {
                 break;
             }
-            let (mut work, archived) = (Work::default(), archived.unwrap_or(Lsn::ZERO));
-            work.add("archived", archived.0, format!("Archiving the WAL: at {archived} of {now}"));
-            wait.check(&work, |text| progress.report(text)).with_context(|| {
-                format!("node {} has not archived its WAL; `synapsedb status` shows why", node.id)
-            })?;
+            let (mut work, position) = (Work::default(), archived.unwrap_or(Lsn::ZERO));
+            let reason = problem.map(|error| format!(" ({error:#})")).unwrap_or_default();
+            work.add(
+                "archived",
+                position.0,
+                format!("Archiving the WAL: at {position} of {now}{reason}"),
+            );
+            wait.check(&work, |text| progress.report(text))
+                .with_context(|| format!("node {} has not archived its WAL{reason}", node.id))?;
             std::thread::sleep(ARCHIVE_POLL_INTERVAL);
         }
         Runtime::new()?.block_on(Plan::new(self.store.clone(), self.record.clone(), Target::Latest))
     }
+}
+
+/// Has a node archive its WAL, and records the position that it reports. Fails with the archiver's problem, if any.
+fn request_archiving(node: &Node, archived: &mut Option<Lsn>) -> Result<()> {
+    let archive = api::post(node, "/backup/archive", &json!({}))?;
+    *archived = archive["archived_lsn"].as_str().and_then(|lsn| lsn.parse().ok());
+    if let Some(problem) = archive["problem"].as_str().or(archive["gap"].as_str()) {
+        bail!("{problem}");
+    }
+    ensure!(archived.is_some(), "the archiver is not running");
+    Ok(())
 }
 
 /// Waits until a seeded node has caught up, if its agent will start, and describes the result.

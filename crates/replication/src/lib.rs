@@ -9,8 +9,9 @@
 //! of all origins, so a peer can forward the transactions of a failed origin.
 //!
 //! **Layers:** `installed` · `lifecycle` · `wal_entries` ← `monitoring` ← `orphans` ← `task` ←
-//! `instance` · `wal_scanner` ← `databases` · `offline`
+//! `instance` · `wal_scanner` ← `databases` · `offline` ← `backlog`
 
+pub mod backlog;
 pub mod databases;
 pub mod installed;
 mod instance;

@@ -6,7 +6,8 @@ use synapsedb_core::stall::{StallDetector, Work};
 
 /// How often progress is reported. Shorter waits report nothing.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// When a wait fails. A plain [`Duration`] converts to [`Timeout::Total`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +109,7 @@ impl Wait {
     ) -> Result<(), Expired> {
         while !is_done() {
             self.check(&observe(), &mut report)?;
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(self.poll_interval());
         }
         Ok(())
     }
@@ -125,11 +126,16 @@ impl Wait {
     ) -> Result<T, Expired> {
         let mut future = std::pin::pin!(future);
         loop {
-            if let Ok(output) = tokio::time::timeout(POLL_INTERVAL, &mut future).await {
+            if let Ok(output) = tokio::time::timeout(self.poll_interval(), &mut future).await {
                 return Ok(output);
             }
             self.check(&observe(), &mut report)?;
         }
+    }
+
+    /// Polls read `/proc`, so long waits poll less often.
+    fn poll_interval(&self) -> Duration {
+        (self.started.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 }
 

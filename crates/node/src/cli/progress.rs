@@ -1,17 +1,15 @@
 //! Progress reporting: a spinner on a terminal, otherwise plain lines.
 
 use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use synapsedb_cluster::runtime::wait::REPORT_INTERVAL;
 
 /// A line that says what is being waited for.
 pub(super) struct Progress {
     /// `None` when stderr is no terminal.
     bar: Option<ProgressBar>,
     last: String,
-    changed_at: Instant,
 }
 
 impl Progress {
@@ -24,7 +22,7 @@ impl Progress {
             bar.enable_steady_tick(Duration::from_millis(120));
             bar
         });
-        let mut progress = Self { bar, last: String::new(), changed_at: Instant::now() };
+        let mut progress = Self { bar, last: String::new() };
         progress.set_message(text);
         progress
     }
@@ -43,20 +41,9 @@ impl Progress {
             return;
         }
         text.clone_into(&mut self.last);
-        self.changed_at = Instant::now();
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
             None => super::eprint_line(format_args!("{text}")),
-        }
-    }
-
-    /// Replaces the message of a polling loop. Without a terminal, a message that differs only in its numbers is
-    /// printed once per [`REPORT_INTERVAL`].
-    pub(super) fn set_polled_message(&mut self, text: &str) {
-        let is_repeated =
-            text.replace(char::is_numeric, "") == self.last.replace(char::is_numeric, "");
-        if self.bar.is_some() || !is_repeated || self.changed_at.elapsed() >= REPORT_INTERVAL {
-            self.set_message(text);
         }
     }
 

@@ -290,7 +290,7 @@ fn wait_with(
             return made
                 .map_err(|error| StartupFailure { reason: format!("{error:#}"), node: None });
         };
-        progress.set_polled_message(&wait.describe(&format!("Waiting for node {node}: {why}")));
+        progress.set_message(&wait.progress(&format!("Waiting for node {node}: {why}")));
         let failed = |reason: String| StartupFailure { reason, node: Some(node) };
         if stop.is_cancelled() {
             progress.clear();

@@ -45,6 +45,7 @@ async fn shutdown_join_and_crash_recovery_continue_on_a_slow_disk() {
     // Recovery syncs each of about 1,500 files.
     hosts.set_sync_latency(2, Duration::from_millis(12));
     let shown = hosts.join(2, 1, &[]).await;
+    assert!(shown.contains("Copying the server of node 1: pg_basebackup, "), "{shown}");
     assert!(shown.contains("Replaying the WAL of the copy: recovery"), "{shown}");
 
     hosts.run(2, &["up", "--detach"]).await;
@@ -84,7 +85,7 @@ async fn a_backlog_is_reported_and_stalled_work_ends() {
         if work.contains("kB to apply from node 1") { Ok(()) } else { Err(work) }
     })
     .await;
-    node.agent_server().sql(include_str!("../../../ops/src/work/sessions.sql")).await;
+    node.agent_server().sql(include_str!("../../../replication/src/backlog/sessions.sql")).await;
     blocker.rows("rollback").await.unwrap();
     cluster.all_show("select count(*) from backlog", &["5000"]).await;
     eventually("a node that has caught up reports no work", NOTICED, async || {

@@ -150,7 +150,7 @@ impl<'a> Agents<'a> {
         let (started, mut wait) = (Instant::now(), ClusterWait::new(self.cluster, timeout.into()));
         loop {
             let Err(why) = check(self) else { return Ok(()) };
-            progress.report(&wait.describe(&waiting(what, &why, started)));
+            progress.report(&wait.progress(&waiting(what, &why, started)));
             if let Err(expired) = wait.check() {
                 bail!(wait.describe(&format!("{what}: {why:#} ({expired})")));
             }

@@ -19,13 +19,21 @@ pub struct ClusterWait {
     nodes: Vec<Node>,
     polled: Instant,
     work: Work,
+    displayed: Displayed,
+}
+
+/// The progress message, and when it was replaced.
+struct Displayed {
+    text: String,
+    since: Instant,
 }
 
 impl ClusterWait {
     /// Starts a wait.
     pub fn new(cluster: &Cluster, timeout: Timeout) -> Self {
         let (wait, nodes) = (Wait::new(timeout), cluster.nodes.clone());
-        Self { wait, nodes, polled: Instant::now(), work: Work::default() }
+        let displayed = Displayed { text: String::new(), since: Instant::now() };
+        Self { wait, nodes, polled: Instant::now(), work: Work::default(), displayed }
     }
 
     /// Polls the agents if that is due. Blocks.
@@ -43,6 +51,23 @@ impl ClusterWait {
     /// Appends the current work of the nodes to a message.
     pub fn describe(&self, message: &str) -> String {
         self.work.summary().map_or_else(|| message.to_owned(), |work| format!("{message} ({work})"))
+    }
+
+    /// Like [`Self::describe`], for display at every poll. Its numbers change once per [`REPORT_INTERVAL`].
+    pub fn progress(&mut self, message: &str) -> String {
+        let text = self.describe(message);
+        self.displayed.update(text, Instant::now()).to_owned()
+    }
+}
+
+impl Displayed {
+    fn update(&mut self, text: String, now: Instant) -> &str {
+        let words =
+            |text: &str| text.replace(|it: char| matches!(it, '0'..='9' | 'A'..='F' | '.'), "");
+        if words(&text) != words(&self.text) || now >= self.since + REPORT_INTERVAL {
+            *self = Self { text, since: now };
+        }
+        &self.text
     }
 }
 
@@ -73,5 +98,22 @@ fn work_of(node: &Node) -> Option<Work> {
             let step = reason.strip_prefix("operation:")?.to_owned();
             Some(Work { counters: [(step, 1)].into(), ..Work::default() })
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_change_once_per_interval() {
+        let since = Instant::now();
+        let mut displayed = Displayed { text: "12 ms at 0/1A".to_owned(), since };
+        assert_eq!(displayed.update("9 ms at 0/2F0".to_owned(), since), "12 ms at 0/1A");
+        assert_eq!(
+            displayed.update("8 ms at 0/300".to_owned(), since + REPORT_INTERVAL),
+            "8 ms at 0/300"
+        );
+        assert_eq!(displayed.update("down".to_owned(), since + REPORT_INTERVAL), "down");
     }
 }

@@ -215,7 +215,7 @@ impl Coordinator {
                 self.step.report(
                     0,
                     0,
-                    wait.describe(&waiting(&format!("Waiting for node {id}"), &reason, started)),
+                    wait.progress(&waiting(&format!("Waiting for node {id}"), &reason, started)),
                 );
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
