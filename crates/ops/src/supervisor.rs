@@ -45,6 +45,42 @@ const HELD_POLL: Duration = Duration::from_millis(500);
 /// How often is looked whether nodes have joined or left.
 const NODES_POLL: Duration = Duration::from_secs(1);
 
+/// In a node's directory: a value that changes whenever the agent exits or cannot be launched.
+const EXIT_FILE: &str = "agent.exited";
+/// After this many exits, an agent is not expected to start.
+const EXITS_MAX: u32 = 3;
+
+/// Detects from another process that an agent keeps exiting, even if it exits before it writes its PID file.
+pub struct ExitWatch {
+    file: PathBuf,
+    started: Instant,
+    last: Vec<u8>,
+    exits: u32,
+}
+
+impl ExitWatch {
+    /// Earlier exits do not count.
+    pub fn new(cluster: &Cluster, node: &Node) -> Self {
+        let file = cluster.node_dir(node.id).join(EXIT_FILE);
+        Self {
+            last: std::fs::read(&file).unwrap_or_default(),
+            file,
+            started: Instant::now(),
+            exits: 0,
+        }
+    }
+
+    /// Polls for another exit. Exits during the first seconds alone are tolerated, because their cause can be brief.
+    pub fn keeps_exiting(&mut self) -> bool {
+        let current = std::fs::read(&self.file).unwrap_or_default();
+        if current.is_empty() || current == self.last {
+            return false;
+        }
+        (self.last, self.exits) = (current, self.exits + 1);
+        self.exits >= EXITS_MAX && self.started.elapsed() > STABLE
+    }
+}
+
 /// The supervisor of a cluster, if one runs.
 pub fn running(cluster: &Cluster) -> Option<Process> {
     pid_file::holder(&cluster.supervisor_pid_file())
@@ -220,6 +256,9 @@ impl AgentMonitor {
                     tracing::error!("could not start the agent of {}: {error:#}", self.name)
                 }
             }
+            // A slow or full disk must not delay the restart.
+            let (file, exit) = (self.dir.join(EXIT_FILE), uuid::Uuid::new_v4().to_string());
+            tokio::task::spawn_blocking(move || std::fs::write(file, exit));
             if born.elapsed() > STABLE {
                 wait = RETRY_MIN;
                 // One that was killed is back before its lease ends. Who has stopped one may want to take its place.

@@ -2,7 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::process::{ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use sd_notify::NotifyState;
@@ -11,24 +11,19 @@ use synapsedb_cluster::postgres::Binaries;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_ops::client::wait::ClusterWait;
-use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
 use synapsedb_ops::operations::local_restore;
-use synapsedb_ops::supervisor;
+use synapsedb_ops::supervisor::{self, ExitWatch};
 
 use super::progress::Progress;
 use super::{DataDir, FAILURE, endpoints, health, init, logs, sample};
 
 /// How often the nodes are asked.
 const POLL: Duration = Duration::from_millis(250);
-/// How many agents of one node may end before the cluster counts as failed.
-const ENDS_MAX: usize = 3;
 /// What `up` says, for people and for scripts, when every node has a row of every other one.
 const SUCCESS: &str = "Cluster initialization successful!";
 /// How long a starting cluster may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
-/// After this time, the configuration of an agent that is not running is checked.
-const LAUNCH_GRACE: Duration = Duration::from_secs(5);
 /// How many lines of its log are shown of a node that failed.
 const LOG_LINES: usize = 15;
 
@@ -105,9 +100,6 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 
 /// Waits for a restored cluster, and starts it first if `must_start`.
 pub(super) fn again(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
-    if sample::has_attached_server(cluster) {
-        sample::leave_out(cluster)?;
-    }
     let process = must_start.then(|| detach(cluster)).transpose()?;
     let ended = wait_with(cluster, Timeout::Stall(STALL_TIMEOUT), &Shutdown::new(), process);
     Ok(report(cluster, ended, "The cluster is running again."))
@@ -256,19 +248,20 @@ fn wait_with(
     stop: &Shutdown,
     supervisor: Option<Process>,
 ) -> Result<(), StartupFailure> {
-    let (started, mut wait) = (Instant::now(), ClusterWait::new(cluster, timeout));
+    let mut wait = ClusterWait::new(cluster, timeout);
     let mut progress = Progress::start("Waiting for the agents");
     // Those of other machines may be down: a machine that starts does not wait for them.
     let here = cluster.here();
     let nodes = if here.is_empty() { cluster.nodes.iter().collect() } else { here };
-    let mut agents: Vec<Vec<u32>> = vec![Vec::new(); nodes.len()];
+    let mut exits: Vec<_> = nodes.iter().map(|node| ExitWatch::new(cluster, node)).collect();
     loop {
         let mut waiting = None;
-        for (node, seen) in nodes.iter().zip(&mut agents) {
-            ended_too_often(cluster, node, seen)?;
+        for (node, exits) in nodes.iter().zip(&mut exits) {
             if let Err(why) = health::ready(node) {
-                if started.elapsed() > LAUNCH_GRACE {
-                    check_configuration(cluster, node)?;
+                if exits.keeps_exiting() {
+                    progress.clear();
+                    let reason = format!("the agent of node {} keeps exiting", node.id);
+                    return Err(StartupFailure { reason, node: Some(node.id.get()) });
                 }
                 waiting.get_or_insert((node.id.get(), why));
             }
@@ -310,36 +303,6 @@ fn wait_with(
         }
         std::thread::sleep(POLL);
     }
-}
-
-/// An agent with an invalid configuration exits before it writes its PID file, so [`ended_too_often`] misses it.
-fn check_configuration(cluster: &Cluster, node: &Node) -> Result<(), StartupFailure> {
-    if supervisor::running_agent(cluster, node).is_none()
-        && let Err(error) = AgentConfig::of_node(&cluster.node_dir(node.id))
-        && cluster.here().contains(&node)
-    {
-        let reason = format!("the agent of node {} cannot start: {error:#}", node.id);
-        return Err(StartupFailure { reason, node: None });
-    }
-    Ok(())
-}
-
-/// An agent that cannot run is started over and over: seen by its changing pid.
-fn ended_too_often(
-    cluster: &Cluster,
-    node: &Node,
-    seen: &mut Vec<u32>,
-) -> Result<(), StartupFailure> {
-    if let Some(process) = supervisor::running_agent(cluster, node)
-        && !seen.contains(&process.pid())
-    {
-        seen.push(process.pid());
-    }
-    if seen.len() <= ENDS_MAX {
-        return Ok(());
-    }
-    let reason = format!("the agent of node {} keeps exiting", node.id);
-    Err(StartupFailure { reason, node: Some(node.id.get()) })
 }
 
 /// Prints the end of `up`.

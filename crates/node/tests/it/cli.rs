@@ -70,6 +70,15 @@ pub fn succeeded(output: &Output) -> String {
     text
 }
 
+#[test]
+fn up_reports_an_agent_that_exits_immediately() {
+    let place = Place::new();
+    succeeded(&place.run(&["init", "--nodes", "1", "--port-base", &place.ports.get().to_string()]));
+    std::fs::remove_file(place.folder.path().join("node-1/tls/node.key")).unwrap();
+    let error = text(&place.run(&["up", "--detach", "--timeout", "60"]));
+    assert!(error.contains("keeps exiting") && error.contains("node.key"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn up_makes_a_cluster_and_finds_it_again() {
     let place = Place::new();
