@@ -16,11 +16,11 @@ use synapsedb_core::version::VersionVector;
 pub(super) struct Lags {
     /// The active databases, and the suspended databases in which a node is stale.
     pub(super) by_name: Arc<BTreeMap<String, NodeLags>>,
-    /// The greatest measured lag, including that of the main database; empty while no additional database is active.
+    /// The greatest measured lag in any active database.
     pub(super) greatest: NodeLags,
 }
 
-/// The trackers of the main database and the active databases.
+/// The trackers of the active databases.
 #[derive(Default)]
 pub(super) struct LagMonitor {
     trackers: BTreeMap<DatabaseId, LagTracker>,
@@ -42,8 +42,7 @@ impl LagMonitor {
     /// Discards the trackers of suspended and dropped databases.
     pub(super) fn prune(&mut self, state: &ClusterState) {
         let databases = &state.databases;
-        self.trackers
-            .retain(|id, _| databases.active().any(|active| id.is_main() || active == *id));
+        self.trackers.retain(|id, _| databases.active().any(|active| active == *id));
         self.baselines.retain(|id, _| databases.existing.contains_key(id));
         for (id, database) in &databases.existing {
             let baseline = self.baselines.entry(*id).or_default();
@@ -89,10 +88,6 @@ impl LagMonitor {
                 .as_ref()
         };
         let mut greatest = NodeLags::new();
-        if state.databases.active().next().is_some() {
-            let main = self.trackers.entry(DatabaseId::MAIN).or_default();
-            greatest = main.update(now_ms, &members, positions(&members, main_facts));
-        }
         let mut by_name = BTreeMap::new();
         for (&id, database) in &state.databases.existing {
             let (baseline, mut lags) = (self.baselines.entry(id).or_default(), NodeLags::new());
