@@ -180,6 +180,20 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
     most_advanced(facts, &eligible).map_or(Decision::NobodyEligible, Decision::Appoint)
 }
 
+/// Whether a node is among those that would be [ranked](rank) if the primary failed now.
+pub fn is_candidate(facts: &Facts<'_>, node: NodeId) -> bool {
+    let state = facts.state;
+    let fitness = |node: NodeId| {
+        let is_eligible = state.primary != Some(node)
+            && facts.nodes.get(&node).is_some_and(can_serve)
+            && !state.is_fenced(node);
+        is_eligible.then(|| {
+            (state.gaps.is_complete(node), state.is_sound(node), !is_last_resort(facts, node))
+        })
+    };
+    fitness(node).is_some() && fitness(node) == state.active_nodes().filter_map(fitness).max()
+}
+
 /// The rank of a node as a successor.
 pub fn rank(facts: &Facts<'_>, config: &Config, node: NodeId) -> Rank {
     let lag_ms = facts.nodes.get(&node).map_or(u64::MAX, |node| node.lag_ms);
@@ -367,6 +381,20 @@ pub(crate) mod tests {
     ) -> Decision {
         let config = Config { unready_ms: 1_000, ..Config::default() };
         decide(&Facts { state, nodes, changed_ms, now_ms }, &config)
+    }
+
+    #[test]
+    fn a_last_resort_is_a_candidate_only_without_a_better_successor() {
+        let (state, mut nodes) = (cluster(Some(1)), all_well());
+        let candidates = |nodes: &BTreeMap<NodeId, NodeFacts>| {
+            let facts = Facts { state: &state, nodes, changed_ms: None, now_ms: 0 };
+            [1, 2, 3].map(|number| is_candidate(&facts, node(number)))
+        };
+        assert_eq!(candidates(&nodes), [false, true, true]);
+        nodes.get_mut(&node(2)).unwrap().short_of_space = true;
+        assert_eq!(candidates(&nodes), [false, false, true]);
+        nodes.get_mut(&node(3)).unwrap().reachable = false;
+        assert_eq!(candidates(&nodes), [false, true, false]);
     }
 
     #[test]

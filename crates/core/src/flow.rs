@@ -12,18 +12,44 @@ use crate::lsn::Lsn;
 /// How often a [`Meter`] and a [`Throttle`] are updated.
 pub const INTERVAL_MS: u64 = 250;
 /// The backlog above which writers are delayed.
-const TARGET_MS: u64 = 2_000;
-/// A rate is measured over this many samples with progress. A single large transaction has only one.
-const SAMPLES: usize = 3;
-/// An older sample precedes a stall, and says nothing about the rate.
-const SAMPLE_AGE_MAX_MS: u64 = 3_000;
-/// Delayed writers are slowed to this share of the apply rate, so that the backlog falls.
-const DRAINING_LOAD_PERCENT: u64 = 80;
-/// The shortest delay.
-const DELAY_MIN_US: u64 = 1_000;
+const THRESHOLD_MS: u64 = 2_000;
+/// The backlog at which delayed writers are held.
+const TARGET_MS: u64 = 1_500;
+/// A shorter backlog is not reported.
+const REPORTED_MS_MIN: u64 = 250;
+/// Writers are slowed so that the backlog would reach the target in this time.
+const DRAIN_MS: u64 = 5_000;
+/// Writers are not slowed below this share of the apply rate.
+const LOAD_PERCENT_MIN: u64 = 25;
+/// Limits the effect of one report, because a single large transaction looks like an enormous load.
+const LOAD_PERCENT_MAX: u64 = 1_000;
+/// Above the threshold, the delay grows at least by this much per interval and percent of overload.
+const OVERLOAD_STEP_US: u64 = 100;
+/// The resolution of the routers' timers.
+const TIMER_US: u64 = 1_000;
+/// A shorter average delay ends flow control.
+const DELAY_MIN_US: u64 = 10;
 
-/// How far the apply of one origin's transactions is behind their arrival.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A report needs this many samples with progress. A single large transaction has only one.
+const ADVANCES_MIN: usize = 3;
+/// The apply rate is measured over this time, or longer if advances are rare.
+const RATE_WINDOW_MS: u64 = 1_100;
+/// A longer time between two advances is a stall.
+const GAP_MAX_MS: u64 = 3_000;
+/// An advance that is this much later than the recent ones is a stall too.
+const OVERDUE_MS: u64 = 1_000;
+/// How many samples are kept for the arrival rate.
+const RECENT_MAX: usize = (GAP_MAX_MS / INTERVAL_MS) as usize + 1;
+
+/// The intended duration of a run of transactions, whose progress is only known when it ends.
+const RUN_US: u64 = 100_000;
+/// The most transactions in a run of unknown cost.
+pub const RUN_TRANSACTIONS_FIRST: u64 = 8;
+/// The most transactions in any run: about two milliseconds of work on cached data.
+const RUN_TRANSACTIONS_MAX: u64 = 256;
+
+/// How far the apply of one origin's transactions is behind their arrival. The default withdraws a report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backlog {
     /// The time that the received transactions need at the recent apply rate.
     pub ms: u64,
@@ -42,38 +68,74 @@ pub struct Sample {
     pub applied: Lsn,
 }
 
+impl Sample {
+    fn ms_since(&self, earlier: &Self) -> u64 {
+        self.at_ms.saturating_sub(earlier.at_ms)
+    }
+}
+
 /// Measures the backlog of one origin.
 #[derive(Debug, Default)]
 pub struct Meter {
     /// The latest samples with progress since apply last caught up.
-    samples: VecDeque<Sample>,
+    advances: VecDeque<Sample>,
+    /// The latest samples, with or without progress.
+    recent: VecDeque<Sample>,
 }
 
 impl Meter {
-    /// Returns the backlog if it is worth reporting. There is none while apply keeps up, and none while it makes no
-    /// progress: delaying writers does not end a lock wait, DDL or a large transaction.
+    /// Returns the backlog if it is worth reporting. There is none while apply keeps up, and none during a stall:
+    /// delaying writers does not end a lock wait, DDL or a large transaction.
     pub fn record(&mut self, sample: Sample) -> Option<Backlog> {
-        if let Some(last) = self.samples.back() {
-            if sample.applied == last.applied {
-                return None;
-            }
-            if sample.applied >= last.received || sample.applied < last.applied {
-                self.samples.clear();
+        // A stall that began while apply kept up must not count toward the rate.
+        let earlier = if self.advances.len() == 1 { &self.advances } else { &self.recent };
+        let restarts = |old: &Sample| !(old.applied..old.received).contains(&sample.applied);
+        if earlier.back().is_some_and(restarts) {
+            self.advances.clear();
+        }
+        if self.advances.back().is_none_or(|last| last.applied != sample.applied) {
+            self.advances.push_back(sample);
+            while self.advances.len() > ADVANCES_MIN
+                && sample.ms_since(&self.advances[0]) > RATE_WINDOW_MS
+            {
+                self.advances.pop_front();
             }
         }
-        self.samples.retain(|old| sample.at_ms.saturating_sub(old.at_ms) <= SAMPLE_AGE_MAX_MS);
-        self.samples.push_back(sample);
-        if self.samples.len() < SAMPLES {
+        if self.recent.len() == RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(sample);
+        self.backlog(&sample).filter(|backlog| backlog.ms > REPORTED_MS_MIN)
+    }
+
+    /// The expected time to apply what has been received. A stall is expected to last as long again.
+    pub fn catch_up_ms(&self) -> u64 {
+        let (Some(now), Some(last)) = (self.recent.back(), self.advances.back()) else { return 0 };
+        self.apply_ms(now.received.bytes_since(now.applied)).unwrap_or(0).max(now.ms_since(last))
+    }
+
+    fn backlog(&self, now: &Sample) -> Option<Backlog> {
+        let pairs = self.advances.iter().zip(self.advances.iter().skip(1));
+        let gap_ms = pairs.map(|(earlier, later)| later.ms_since(earlier)).max()?;
+        let is_overdue = now.ms_since(self.advances.back()?) > gap_ms + OVERDUE_MS;
+        if self.advances.len() < ADVANCES_MIN || gap_ms > GAP_MAX_MS || is_overdue {
             return None;
         }
-        let first = self.samples.pop_front()?;
-        let applied = sample.applied.bytes_since(first.applied).max(1);
-        let waiting = sample.received.bytes_since(sample.applied);
-        let backlog = Backlog {
-            ms: waiting.saturating_mul(sample.at_ms.saturating_sub(first.at_ms)) / applied,
-            load_percent: sample.received.bytes_since(first.received).saturating_mul(100) / applied,
-        };
-        (backlog.ms > TARGET_MS / 2).then_some(backlog)
+        // Arrivals are as rare as advances, so their rate is measured over two gaps.
+        let is_old = |old: &&Sample| now.ms_since(old) + INTERVAL_MS / 2 >= 2 * gap_ms;
+        let first = self.recent.iter().rfind(is_old).or(self.recent.front())?;
+        let arrived = now.received.bytes_since(first.received);
+        Some(Backlog {
+            ms: self.apply_ms(now.received.bytes_since(now.applied))?,
+            load_percent: self.apply_ms(arrived.saturating_mul(100))? / now.ms_since(first).max(1),
+        })
+    }
+
+    /// The time for this much of the origin's WAL at the recent apply rate.
+    fn apply_ms(&self, bytes: u64) -> Option<u64> {
+        let (first, last) = (self.advances.front()?, self.advances.back()?);
+        let applied = last.applied.bytes_since(first.applied);
+        bytes.saturating_mul(last.ms_since(first)).checked_div(applied)
     }
 }
 
@@ -84,108 +146,50 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// Takes the current report, if any, of each possible successor, and returns the delay in microseconds.
+    /// Takes the current report, if any, of each possible successor, and returns the average delay in microseconds.
     pub fn update(
         &mut self,
         successors: impl IntoIterator<Item = Option<Backlog>>,
         delay_max_us: u64,
     ) -> u64 {
-        let delay = self.delay_us;
-        let load_max = if delay == 0 { 100 } else { DRAINING_LOAD_PERCENT };
         // A successor without a report sorts first.
-        let next = match successors.into_iter().min().flatten() {
-            Some(best) if best.ms > TARGET_MS && best.load_percent >= load_max => {
-                let percent = (best.load_percent.min(300) * 100 / DRAINING_LOAD_PERCENT).max(125);
-                (delay.saturating_mul(percent) / 100).max(DELAY_MIN_US)
-            }
-            Some(best) if best.ms > TARGET_MS || best.load_percent >= 100 => delay,
-            Some(_) => delay - delay / 4,
-            None => delay / 2,
+        let (next, shortest) = match successors.into_iter().min().flatten() {
+            Some(best) if best.ms > REPORTED_MS_MIN => (self.adjusted(best), DELAY_MIN_US),
+            Some(_) | None => (self.delay_us / 2, TIMER_US),
         };
-        self.delay_us = if next < DELAY_MIN_US { 0 } else { next.min(delay_max_us) };
+        self.delay_us = if next < shortest { 0 } else { next.min(delay_max_us) };
         self.delay_us
     }
+
+    /// Scales the delay by a part of the ratio between the actual and the desired load.
+    fn adjusted(&self, best: Backlog) -> u64 {
+        let (delay, interval_us) = (self.delay_us, INTERVAL_MS * 1_000);
+        let load = best.load_percent.min(LOAD_PERCENT_MAX);
+        let desired = (100 + 100 * TARGET_MS / DRAIN_MS).saturating_sub(best.ms / (DRAIN_MS / 100));
+        let percent = (load * 100 / desired.max(LOAD_PERCENT_MIN)).min(LOAD_PERCENT_MAX);
+        // A change takes effect only after the delays in progress, so a long delay must change slowly.
+        let response_us = 2 * interval_us + 3 * delay;
+        let weighted = (response_us - interval_us) * 100 + interval_us * percent;
+        let scaled = delay.saturating_mul(weighted) / (response_us * 100);
+        if best.ms > THRESHOLD_MS && load >= 100 {
+            scaled.max(delay + (load - 100) * OVERLOAD_STEP_US).max(TIMER_US)
+        } else {
+            scaled
+        }
+    }
+}
+
+/// Rounds one commit's delay to the timers' resolution, preserving the average. `total_us` is the unrounded sum of the
+/// earlier delays.
+pub fn commit_delay_us(total_us: u64, delay_us: u64) -> u64 {
+    (total_us % TIMER_US + delay_us) / TIMER_US * TIMER_US
+}
+
+/// The most transactions in the next run, after a run of the same shape. The limit at most doubles, because a run
+/// appears instantaneous if its response is read together with the previous response.
+pub fn next_run_limit(limit: u64, transactions: u64, elapsed_us: u64) -> u64 {
+    (transactions * RUN_US / elapsed_us.max(1)).min(2 * limit).clamp(1, RUN_TRANSACTIONS_MAX)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const CLIENTS: u64 = 8;
-
-    /// What happened in one interval.
-    struct Step {
-        delay_us: u64,
-        /// The transactions that the most advanced successor has not applied.
-        waiting: u64,
-        written: u64,
-    }
-
-    /// Runs clients that would commit `rate` transactions per second for a minute. Each function returns how many
-    /// transactions a successor can apply in the second that it is given.
-    fn simulate(rate: u64, successors: &[&dyn Fn(u64) -> u64]) -> Vec<Step> {
-        let mut nodes: Vec<_> = successors.iter().map(|_| (Meter::default(), 0)).collect();
-        let (mut throttle, mut delay_us, mut written) = (Throttle::default(), 0, 0);
-        let step = |number: u64| {
-            let at_ms = number * INTERVAL_MS;
-            written += CLIENTS * INTERVAL_MS * 1_000 / (CLIENTS * 1_000_000 / rate + delay_us);
-            let reports = nodes.iter_mut().zip(successors).map(|((meter, applied), speed)| {
-                *applied = written.min(*applied + speed(at_ms / 1_000) * INTERVAL_MS / 1_000);
-                meter.record(Sample { at_ms, received: Lsn(written), applied: Lsn(*applied) })
-            });
-            delay_us = throttle.update(reports, 1_000_000);
-            let waiting = nodes.iter().map(|(_, applied)| written - applied).min().unwrap_or(0);
-            Step { delay_us, waiting, written }
-        };
-        (0..60_000 / INTERVAL_MS).map(step).collect()
-    }
-
-    fn delays_nobody(steps: &[Step]) -> bool {
-        steps.iter().all(|step| step.delay_us == 0)
-    }
-
-    #[test]
-    fn sustained_overload_keeps_a_short_backlog_and_the_apply_rate() {
-        for (rate, speed) in
-            [(200, 100), (2_000, 1_000), (3_000, 1_000), (11_000, 10_000), (40_000, 10_000)]
-        {
-            let steps = simulate(rate, &[&|_| speed, &|_| speed / 2]);
-            let longest = steps[60..].iter().map(|step| step.waiting).max().unwrap_or(0);
-            assert!(longest <= 4 * speed, "{longest} transactions wait at {rate} and {speed}");
-            let written = steps[steps.len() - 1].written;
-            assert!(written >= 57 * speed, "{written} transactions at {rate} and {speed}");
-        }
-    }
-
-    #[test]
-    fn one_slow_successor_delays_nobody() {
-        assert!(delays_nobody(&simulate(2_000, &[&|_| 3_000, &|_| 100])));
-    }
-
-    #[test]
-    fn a_blocked_successor_that_then_catches_up_delays_nobody() {
-        let speed = |second| if (5..20).contains(&second) { 0 } else { 2_200 };
-        assert!(delays_nobody(&simulate(2_000, &[&speed])));
-    }
-
-    #[test]
-    fn a_cluster_without_a_successor_delays_nobody() {
-        assert!(delays_nobody(&simulate(2_000, &[])));
-    }
-
-    #[test]
-    fn the_delay_ends_with_the_overload() {
-        let steps = simulate(2_000, &[&|second| if second < 30 { 200 } else { 10_000 }]);
-        assert!(!delays_nobody(&steps[..120]));
-        assert!(delays_nobody(&steps[140..]));
-    }
-
-    #[test]
-    fn the_delay_is_limited_and_can_be_disabled() {
-        let overload = Some(Backlog { ms: 60_000, load_percent: 1_000 });
-        for limit in [0, 1_000_000] {
-            let mut throttle = Throttle::default();
-            assert_eq!((0..20).map(|_| throttle.update([overload], limit)).max(), Some(limit));
-        }
-    }
-}
+mod tests;

@@ -2,6 +2,7 @@
 
 pub(crate) mod blockers;
 pub(crate) mod connect;
+pub(crate) mod run_timer;
 pub(crate) mod wal_flusher;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::plan::cache::PlanCache;
 use crate::session::{ApplySession, Outcome, Parameter, Purpose, StatementResult};
 use crate::source::Source;
 use blockers::{BlockerWatch, Waiter};
+use run_timer::RunTimer;
 use wal_flusher::WalFlusher;
 
 /// The statements that every apply worker needs.
@@ -64,6 +66,7 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) plans: PlanCache,
     pub(crate) flusher: WalFlusher,
     pub(crate) retry_limit: RetryLimit,
+    pub(crate) run_timer: RunTimer,
     /// The command tags of the open transaction's DDL statements.
     ddl_tags: Vec<String>,
     /// The copy of a global transaction that is being applied like any other transaction.
@@ -90,6 +93,7 @@ impl<'a> Pipeline<'a> {
             plans: PlanCache::new(),
             flusher: WalFlusher::default(),
             retry_limit: RetryLimit::default(),
+            run_timer: RunTimer::default(),
             ddl_tags: Vec::new(),
             copy: None,
             applied_any: false,
@@ -107,6 +111,7 @@ impl<'a> Pipeline<'a> {
     /// Discards the transactions in flight, and returns the names of the statements that were not prepared.
     pub(crate) async fn abort(&mut self) -> ApplyResult<Vec<String>> {
         let unprepared = self.session.reset().await?;
+        self.run_timer = RunTimer::default();
         self.plans.evict_statements(&unprepared);
         self.input.close();
         self.plans.begin();
@@ -246,6 +251,7 @@ impl<'a> Pipeline<'a> {
         match outcome.error {
             None => {
                 self.input.enable_streaming();
+                self.run_timer.committed(outcome.commit_lsn, outcome.transactions);
                 self.applied(outcome.commit_lsn, outcome.transactions, outcome.ineffective);
                 Ok(())
             }

@@ -197,6 +197,7 @@ impl RunWriter {
         parameters.extend(arrays.iter().map(|array| Parameter::Binary(array)));
         pipeline.session.execute(&procedure.call, &parameters, Purpose::Call)?;
         pipeline.session.sync_run(last, transactions);
+        pipeline.run_timer.sent(last, &procedure.limit);
         pipeline.input.advance(last);
         match procedure.shape.form {
             ProcedureForm::AsOwner => {

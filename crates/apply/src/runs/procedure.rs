@@ -7,6 +7,7 @@ use synapsedb_cluster::postgres::as_owner::{self, Argument};
 use synapsedb_pg::quote;
 
 use super::run::Statement;
+use crate::pipeline::run_timer::RunLimit;
 use crate::plan::Plan;
 use crate::plan::element::Element;
 use crate::plan::shape::{RowChange, Shape, ValueSource};
@@ -98,6 +99,7 @@ pub(super) struct Procedure {
     pub(super) call: String,
     /// One entry per kind of row, or per statement if the transactions run separately.
     pub(super) statements: Vec<ProcedureStatement>,
+    pub(super) limit: RunLimit,
 }
 
 /// A statement of a procedure.
@@ -115,7 +117,7 @@ impl Procedure {
             checks_row_count: shape.form == ProcedureForm::Together && *kind != Shape::Insert,
         };
         let statements = shape.kinds.iter().map(repeated).collect();
-        Self { call: name.to_owned(), statements, shape }
+        Self { call: name.to_owned(), statements, shape, limit: RunLimit::default() }
     }
 
     /// The names and element types of the array parameters.

@@ -18,8 +18,6 @@ use crate::plan::array::Array;
 use crate::plan::element::Element;
 use crate::plan::shape::{RowChange, Shape};
 
-/// The most transactions in a run: about two milliseconds of work.
-const TRANSACTIONS_MAX: u64 = 256;
 /// The size of the values at which a run is full.
 const BYTES_MAX: usize = 256 << 10;
 
@@ -237,7 +235,7 @@ impl Run {
 
     pub(super) fn is_full(&self) -> bool {
         let values = self.rows.iter().flat_map(|rows| &rows.values);
-        self.transactions >= TRANSACTIONS_MAX
+        self.transactions >= self.procedure.limit.get()
             || values.map(Array::len_bytes).sum::<usize>() >= BYTES_MAX
     }
 

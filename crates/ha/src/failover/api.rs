@@ -1,11 +1,12 @@
 //! The component's status as JSON, which is part of `GET /status`, and `GET /history`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::routing::get;
 use axum::{Json, Router};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::{OpenApi, ToSchema};
 
 use super::history::{Entry, History};
@@ -35,6 +36,15 @@ pub struct Status {
     pub slow_disk: bool,
     /// The time until another automatic switchover is allowed.
     pub switchover_cooldown_ms: u64,
+}
+
+/// How long this node would need to replace the primary now.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct TakeoverStatus {
+    /// The expected write pause; null if this node is not a candidate.
+    pub expected_ms: Option<u64>,
+    /// For each active database, the expected time to apply what has been received from the primary.
+    pub backlog_ms: BTreeMap<String, u64>,
 }
 
 /// What a node has seen and decided.

@@ -25,6 +25,7 @@ use utoipa::OpenApi as _;
 
 pub mod api;
 mod disk_probe;
+mod estimate;
 mod facts;
 mod faults;
 pub mod history;
@@ -155,7 +156,7 @@ struct Environment {
     view: watch::Receiver<Arc<gossip::View>>,
     registration: watch::Receiver<Registration>,
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
-    /// A member's greatest lag in any database.
+    /// A member's greatest lag in any additional database.
     lag_ms: Box<dyn Fn(NodeId) -> u64 + Send + Sync>,
     /// Stands for election if no leader is heard.
     stand: Box<dyn Fn() + Send + Sync>,
@@ -170,6 +171,8 @@ struct Environment {
 #[derive(Default, PartialEq, Eq)]
 struct Successors {
     ranks: BTreeMap<NodeId, failover::Rank>,
+    /// See [`failover::is_candidate`].
+    includes_this_node: bool,
     /// Set only on the leader.
     plan: Option<switchover::Plan>,
 }
@@ -230,7 +233,7 @@ pub fn new(
     let (registration, learning) =
         registration::of_this_node(addresses, postgres, replication, raft, identity.node);
     let (leader, candidate) = (raft.clone(), raft.clone());
-    let seen = gossip.clone();
+    let (seen, lagging) = (gossip.clone(), databases.clone());
     let me = identity.node;
     let (proposer, voter) = (raft.clone(), raft.clone());
     let history = Arc::new(History::open(Some(&directories.node), identity.node));
@@ -249,7 +252,7 @@ pub fn new(
         view: gossip.watch(),
         registration,
         is_leader: Box::new(move || leader.is_leader()),
-        lag_ms: Box::new(move |node| databases.greatest_lag_ms(node)),
+        lag_ms: Box::new(move |node| lagging.greatest_lag_ms(node)),
         stand: Box::new(move || candidate.stand_for_election()),
         decline_leadership: Box::new(move |declines| voter.decline_leadership(declines)),
         disk,
@@ -260,6 +263,14 @@ pub fn new(
     };
     let mut metrics = Registry::default();
     let (handle, task) = from_environment(config, identity.clone(), environment, &mut metrics);
+    let estimator = estimate::Estimator {
+        failover: handle.clone(),
+        detection_ms: task.config.reachable_age_ms.saturating_add(task.config.lease_ms),
+        main_name: postgres.local().database,
+        main: replication.clone(),
+        databases,
+    };
+    metrics.register_collector(Box::new(estimator.clone()));
     let (told, warned) = (handle.clone(), handle.clone());
     Component::new(handle)
         .with_task("registration", |stop| learning.run(stop))
@@ -274,6 +285,7 @@ pub fn new(
         .with_metrics(metrics)
         .with_routes(Port::Raft, api::routes(history), api::Document::openapi())
         .with_status("failover", move || told.status())
+        .with_status("takeover", move || estimator.status())
 }
 
 fn from_environment(

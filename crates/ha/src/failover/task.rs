@@ -9,7 +9,9 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::backoff::Backoff;
-use synapsedb_core::failover::{Agent, Decision, Facts, NodeFacts, decide, has_slow_disk, rank};
+use synapsedb_core::failover::{
+    Agent, Decision, Facts, NodeFacts, decide, has_slow_disk, is_candidate, rank,
+};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{ClusterState, Command, Outcome, Refusal};
 use synapsedb_core::switchover::Planner;
@@ -196,7 +198,8 @@ impl Task {
         let ranks =
             facts.state.active_nodes().map(|node| (node, rank(facts, &config.failover, node)));
         let plan = planner.step(facts, now, &config).filter(|_| (self.environment.is_leader)());
-        let latest = Successors { ranks: ranks.collect(), plan };
+        let includes_this_node = is_candidate(facts, self.identity.node);
+        let latest = Successors { ranks: ranks.collect(), includes_this_node, plan };
         self.successors.send_if_modified(|known| std::mem::replace(known, latest) != *known);
         let cooldown = facts.state.switchover_cooldown;
         let remaining_ms =

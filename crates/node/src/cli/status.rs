@@ -8,6 +8,7 @@ use serde_json::Value;
 use synapsedb_cluster::component::LAG_WARNING;
 use synapsedb_core::zone::Labels;
 use synapsedb_external::LinkBody;
+use synapsedb_ha::failover::api::TakeoverStatus;
 use synapsedb_ops::client::health::{get, lag_warning, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
@@ -43,6 +44,8 @@ pub(super) struct Report {
     pub(super) term: Option<u64>,
     pub(super) primary: Option<u64>,
     pub(super) epoch: Option<u64>,
+    /// The estimate of the fastest candidate for the next primary.
+    pub(super) failover: Option<TakeoverStatus>,
     pub(super) read_port: u16,
     pub(super) write_port: u16,
     /// Of the split endpoint, if it is switched on.
@@ -252,6 +255,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         term,
         primary,
         epoch,
+        failover: nodes.iter().filter_map(takeover).min_by_key(|status| status.expected_ms),
         read_port: cluster.read_port,
         write_port: cluster.write_port,
         split_port: super::endpoints::split_port(cluster),
@@ -270,6 +274,13 @@ fn add_labels(nodes: &mut [NodeReport]) {
         node.labels =
             serde_json::from_value(labels[node.id.to_string()].clone()).unwrap_or_default();
     }
+}
+
+/// The estimate of a candidate.
+fn takeover(node: &NodeReport) -> Option<TakeoverStatus> {
+    let status = component(node.status.as_ref()?, "takeover")?.clone();
+    let status: TakeoverStatus = serde_json::from_value(status).ok()?;
+    status.expected_ms.is_some().then_some(status)
 }
 
 fn unshared_backups(node: &NodeReport) -> Option<String> {

@@ -2,11 +2,14 @@
 
 use comfy_table::{Cell, Color, Table};
 use synapsedb_core::zone::Labels;
+use synapsedb_ha::failover::api::TakeoverStatus;
 
 use super::status::{NodeReport, Report, Verdict};
 
 /// How many reasons are shown.
 const REASONS_MAX: usize = 5;
+/// The backlog from which its database is named.
+const NAMED_BACKLOG_MS: u64 = 1_000;
 
 pub(super) fn render(report: &Report) -> String {
     let verdict = match report.verdict {
@@ -29,6 +32,7 @@ pub(super) fn render(report: &Report) -> String {
         ),
         nodes(report).to_string(),
     ];
+    lines.extend(report.failover.as_ref().and_then(failover));
     lines.extend(report.verification.as_ref().map(verification));
     lines.extend(super::link::table(&report.links));
     lines.extend(report.reasons.iter().take(REASONS_MAX).map(|reason| format!("- {reason}")));
@@ -46,6 +50,16 @@ pub(super) fn render(report: &Report) -> String {
     lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")
+}
+
+fn failover(status: &TakeoverStatus) -> Option<String> {
+    let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1_000.0);
+    let mut line = format!("expected failover time: {}", seconds(status.expected_ms?));
+    let (database, &ms) = status.backlog_ms.iter().max_by_key(|(_, ms)| **ms)?;
+    if ms >= NAMED_BACKLOG_MS {
+        line += &format!(", including {} for the backlog of database \"{database}\"", seconds(ms));
+    }
+    Some(line)
 }
 
 fn verification(state: &serde_json::Value) -> String {

@@ -52,7 +52,15 @@ impl Handle {
         self.0.active()
     }
 
-    /// A member's greatest lag in any database, in milliseconds; 0 while no additional database is active.
+    /// [`monitoring::Handle::catch_up_ms`] of each active database, by name.
+    pub fn catch_up_ms(&self) -> BTreeMap<String, u64> {
+        let active = self.active().into_iter();
+        active
+            .map(|database| (self.0.name_of(database.database_id()), database.catch_up_ms()))
+            .collect()
+    }
+
+    /// A member's greatest lag in any active database, in milliseconds.
     pub fn greatest_lag_ms(&self, node: NodeId) -> u64 {
         self.0.lags.lock().greatest.get(&node).copied().unwrap_or(0)
     }

@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
-use synapsedb_core::flow::{Backlog, INTERVAL_MS, Meter, Sample, Throttle};
+use synapsedb_core::flow::{Backlog, INTERVAL_MS, Meter, Sample, Throttle, commit_delay_us};
 use synapsedb_core::ids::NodeId;
 use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::ThisNode;
@@ -23,12 +23,17 @@ const REPORT: &str = "replication.backlog";
 const INTERVAL: Duration = Duration::from_millis(INTERVAL_MS);
 /// How long a report counts.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(1_250);
+/// How often an idle database is sampled, because a blocked apply worker reports no writes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The flow control of one database.
 #[derive(Default)]
 pub(crate) struct FlowControl {
     reports: Mutex<BTreeMap<NodeId, (Backlog, Instant)>>,
     delay_us: AtomicU64,
+    /// The sum of the commits' delays before rounding.
+    total_delay_us: AtomicU64,
+    catch_up_ms: AtomicU64,
     delay_metric: Gauge<f64, AtomicU64>,
 }
 
@@ -43,8 +48,18 @@ impl FlowControl {
         Arc::new(flow)
     }
 
+    /// The delay of one commit.
     pub(crate) fn delay(&self) -> Duration {
-        Duration::from_micros(self.delay_us.load(Ordering::Relaxed))
+        let delay_us = self.delay_us.load(Ordering::Relaxed);
+        if delay_us == 0 {
+            return Duration::ZERO;
+        }
+        let total_us = self.total_delay_us.fetch_add(delay_us, Ordering::Relaxed);
+        Duration::from_micros(commit_delay_us(total_us, delay_us))
+    }
+
+    pub(crate) fn catch_up_ms(&self) -> u64 {
+        self.catch_up_ms.load(Ordering::Relaxed)
     }
 
     /// Runs until `stop`.
@@ -66,8 +81,12 @@ impl FlowControl {
         let delay_max_us = node.config.flow_control_delay_max_ms.saturating_mul(1_000);
         let mut meters = BTreeMap::<NodeId, Meter>::new();
         let (mut throttle, mut writes) = (Throttle::default(), node.writes.watch());
+        let mut has_reported = false;
         loop {
-            writes.due().await;
+            tokio::select! {
+                () = writes.due() => {}
+                () = tick::rest(IDLE_INTERVAL) => {}
+            }
             let at_ms = tick::lease_clock_ms();
             let (tails, applied) = (recent.spools.tails(), node.applied.visible());
             let origins = tails.iter().filter(|(origin, _)| *origin != node.identity.node);
@@ -76,16 +95,20 @@ impl FlowControl {
                 meters.entry(origin).or_default().record(sample)
             });
             let backlog = backlogs.max();
+            let of_primary = node.raft.state().primary.and_then(|primary| meters.get(&primary));
+            let catch_up_ms = of_primary.map_or(0, Meter::catch_up_ms);
+            self.catch_up_ms.store(catch_up_ms, Ordering::Relaxed);
+            let had_reported = std::mem::replace(&mut has_reported, backlog.is_some());
             let report = async {
-                if let Some(backlog) = backlog {
-                    self.report(node, backlog).await;
+                if has_reported || had_reported {
+                    self.report(node, backlog.unwrap_or_default()).await;
                 }
             };
             tokio::join!(report, tick::rest(INTERVAL));
             let delay_us = throttle.update(self.successor_reports(node), delay_max_us);
             self.delay_us.store(delay_us, Ordering::Relaxed);
-            self.delay_metric.set(self.delay().as_secs_f64());
-            writes.repeat_if(delay_us > 0);
+            self.delay_metric.set(Duration::from_micros(delay_us).as_secs_f64());
+            writes.repeat_if(delay_us > 0 || has_reported || catch_up_ms > 0);
         }
     }
 

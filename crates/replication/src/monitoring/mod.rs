@@ -100,6 +100,11 @@ impl Handle {
         status::lag_warnings(&self.parts)
     }
 
+    /// The expected time to apply the transactions that have been received from the primary.
+    pub fn catch_up_ms(&self) -> u64 {
+        self.parts.flow.catch_up_ms()
+    }
+
     /// Whether this node is ready and has caught up with every running member.
     pub fn has_caught_up(&self) -> bool {
         self.not_ready().is_none() && self.lag_warnings().is_empty()
