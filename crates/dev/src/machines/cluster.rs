@@ -187,6 +187,13 @@ impl HostCluster {
         require(host, response).map_err(|error| format!("GET {path} on host {host}: {error:#}"))
     }
 
+    /// The sum of a host's metric series that start with `prefix`.
+    pub async fn metric(&self, host: u8, prefix: &str) -> f64 {
+        let text = require(host, self.try_http_text(host, "/metrics").await);
+        let series = text.lines().filter(|line| line.starts_with(prefix));
+        series.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
+    }
+
     /// A host's PostgreSQL server, for a client on that host.
     pub fn server(&self, host: u8) -> Server {
         self.local(host, "server", 5432)

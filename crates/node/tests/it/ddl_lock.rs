@@ -28,6 +28,7 @@ async fn ddl_on_different_nodes_runs_as_on_one_server() {
     temporary_objects_do_not_wait_and_others_honor_lock_timeout(&cluster).await;
     waiter_that_blocks_earlier_ddl_is_a_deadlock_victim(&cluster).await;
     drain::check_constraint_fails_on_a_row_in_flight(&cluster).await;
+    drain::lagging_node_does_not_hold_up_the_writers_of_another(&cluster).await;
     drain::rows_in_flight_get_the_initial_values_of_new_columns(&cluster).await;
     drain::rename_waits_for_open_writers_and_holds_up_new_ones(&cluster).await;
     drain::held_writer_ignores_that_the_agent_waits_for_another_session(&cluster).await;

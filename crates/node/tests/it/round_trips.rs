@@ -1,5 +1,7 @@
 //! What an ordinary write costs: round trips to the server, syncs, messages and transactions on the peers.
 
+mod distance;
+
 use std::fs;
 use std::time::Instant;
 
@@ -188,4 +190,40 @@ async fn a_quorum_commit_takes_at_most_one_sync_per_node_and_two_messages_per_pe
     let periodic = PERIODIC_PER_SECOND * started.elapsed().as_secs_f64();
     assert!((1.9 * COMMITS..=3.0 * COMMITS + periodic).contains(&syncs), "{syncs} syncs");
     assert!((1.9 * COMMITS..=4.0 * COMMITS + periodic).contains(&messages), "{messages} messages");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_drains_and_votes_interrupt_batching() {
+    let cluster = crate::binary().lay_out(3);
+    for node in cluster.nodes() {
+        // No batch ends on its own during the test.
+        node.configure("replication.gather_max_ms", 600_000);
+        node.configure("replication.stream_timeout_ms", 600_000);
+        node.configure("router.read_wait_ms", 20_000);
+    }
+    cluster.start().await;
+    let writer = cluster.write_endpoint().session().await;
+    writer.rows("set lock_timeout = '20s'").await.unwrap();
+    writer.rows("create table event (id bigserial primary key, note text)").await.unwrap();
+    for count in 1..=9 {
+        insert(&writer, false).await.unwrap();
+        let reader = cluster.read_endpoint().session().await;
+        reader.rows(&format!("set synapsedb.route = 'node {}'", count % 3 + 1)).await.unwrap();
+        pass_token(&writer, &reader).await;
+        assert_eq!(reader.rows("select count(*) from event").await.unwrap(), [count.to_string()]);
+    }
+    for sql in [
+        "alter table event add extra int",
+        "alter table event drop extra",
+        INSERT,
+        "set synapsedb.commit_scope = 'all'",
+        INSERT,
+    ] {
+        writer.rows(sql).await.expect(sql);
+    }
+}
+
+async fn pass_token(writer: &Session, reader: &Session) {
+    let token = writer.rows("show synapsedb.token").await.unwrap().concat();
+    reader.rows(&format!("set synapsedb.token = '{token}'")).await.unwrap();
 }

@@ -32,6 +32,25 @@ pub async fn check_constraint_fails_on_a_row_in_flight(cluster: &Cluster) {
     }
 }
 
+pub async fn lagging_node_does_not_hold_up_the_writers_of_another(cluster: &Cluster) {
+    create(cluster, "lagging").await;
+    create(cluster, "resumed").await;
+    let reader = open(cluster.node(3), "select from lagging").await;
+    cluster.node(1).sql("alter table lagging add extra int").await;
+    let calls =
+        async || cluster.node(1).metric("synapsedb_peers_calls_total", "raise_barrier").await;
+    let before = calls().await;
+    let ddl = spawn(routed(cluster, 1).await, "alter table resumed add check (v > 0)");
+    eventually("both peers have responded", NOTICED, async || {
+        (calls().await >= before + 2.0).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    let writer = routed(cluster, 2).await;
+    assert_eq!(outcome(&writer, "insert into resumed values (1, -1)").await, "ok");
+    reader.rows("commit").await.unwrap();
+    assert_eq!(ddl.await.unwrap().1, "23514", "the second barrier must cover the row");
+}
+
 /// `ADD COLUMN` does not drain, so these rows arrive after the statements that follow it.
 pub async fn rows_in_flight_get_the_initial_values_of_new_columns(cluster: &Cluster) {
     create(cluster, "widened").await;
