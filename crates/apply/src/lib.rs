@@ -7,9 +7,9 @@
 //! The `worker` applies a transaction in one of three ways, which do not know each other: in `runs` of similar small
 //! transactions, as pipelined statements on the `fast_path`, or `row_by_row` with conflict resolution.
 //!
-//! **Layers:** `source` · `failure` · `installed` · `row_transfer` ← `session` · `input` · `progress` ← `plan` ←
-//! `pipeline` ← `catalog` · `other_shards` · `pending_ddl` ← `truncate` ← `runs` · `fast_path` · `row_by_row` ←
-//! `worker` ← `task` ← `restored`
+//! **Layers:** `source` · `failure` · `installed` · `row_transfer` ← `session` · `input` · `progress` · `read_waits`
+//! ← `plan` ← `pipeline` ← `catalog` · `other_shards` · `pending_ddl` ← `truncate` ← `runs` · `fast_path` ·
+//! `row_by_row` ← `worker` · `prefetch` ← `task` ← `restored`
 
 mod catalog;
 mod failure;
@@ -20,7 +20,9 @@ mod other_shards;
 pub mod pending_ddl;
 mod pipeline;
 mod plan;
+mod prefetch;
 mod progress;
+mod read_waits;
 pub mod restored;
 mod row_by_row;
 pub mod row_transfer;

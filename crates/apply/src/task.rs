@@ -11,10 +11,13 @@ use synapsedb_replica::this_node::background_ddl::StatementKey;
 use synapsedb_replica::this_node::timing;
 use synapsedb_spool::SpoolError;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::failure::Failure;
 use crate::pipeline::blockers::{BlockerWatch, Waiter};
+use crate::prefetch;
 use crate::progress::{record_periodically, settle_progress};
+use crate::read_waits::ReadWaits;
 use crate::source::Source;
 use crate::worker::ApplyWorker;
 
@@ -29,9 +32,16 @@ const PENDING_DDL_RECHECK: Duration = Duration::from_secs(20);
 /// # Errors
 /// The connection is lost, or the spool cannot be read.
 pub async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible> {
+    let waits = Arc::new(ReadWaits::default());
+    // A separate task, so that reading ahead takes no time from the apply worker.
+    let mut prefetcher = JoinSet::new();
+    if recent.node.config.prefetch_sessions_max > 0 {
+        prefetcher.spawn(prefetch::run(recent.clone(), source.clone(), waits.clone()));
+    }
     let Err(error) = tokio::select! {
         ended = apply(&recent, &source) => ended,
         never = record_periodically(&recent.node, &source) => match never {},
+        never = waits.monitor(&recent.node, &source) => match never {},
     };
     let (node, applied) = (&recent.node, recent.node.applied.visible().get(source.origin));
     let received = *source.spool.tail_watch().borrow();

@@ -7,7 +7,7 @@
 //! | shape | signature | modules |
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`stall`] |
-//! | | | [`switchover`], [`two_phase`] |
+//! | | | [`prefetch`], [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`certificates`], [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
@@ -45,6 +45,7 @@ pub mod link;
 pub mod lsn;
 pub mod outcome;
 pub mod policy;
+pub mod prefetch;
 pub mod progress;
 pub mod readiness;
 pub mod reseed;

@@ -50,6 +50,8 @@ pub struct Config {
     /// How long such a group waits for a lock; then its transactions are applied one by one, with
     /// [`Config::lock_timeout_ms`].
     pub apply_group_lock_timeout_ms: u64,
+    /// The maximum number of sessions that prefetch pages for one apply worker; 0 disables prefetching.
+    pub prefetch_sessions_max: usize,
     /// The maximum number of parallel apply workers on this node, for all origins and databases. 0 disables parallel
     /// apply. See decision 087.
     pub parallel_apply_workers_max: usize,
@@ -163,6 +165,7 @@ impl Default for Config {
             apply_open_pause_ms: 1000,
             apply_group_max: 32,
             apply_group_lock_timeout_ms: 20,
+            prefetch_sessions_max: 24,
             parallel_apply_workers_max: 16,
             parallel_apply_force: false,
             clock_skew_max_ms: 500,

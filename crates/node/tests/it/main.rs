@@ -80,6 +80,7 @@ mod orphans;
 mod outages;
 mod outcome;
 mod policies;
+mod prefetch;
 mod prepared_operations;
 mod privileges;
 mod raft;

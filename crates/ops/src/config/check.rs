@@ -159,6 +159,12 @@ impl Validator<'_, '_> {
         self.within("replication.apply_group_max", config.apply_group_max as u64, 1, group_max);
         let group_ms = config.apply_group_lock_timeout_ms;
         self.within("replication.apply_group_lock_timeout_ms", group_ms, 1, lock_ms);
+        self.within(
+            "replication.prefetch_sessions_max",
+            config.prefetch_sessions_max as u64,
+            0,
+            256,
+        );
         let workers = config.parallel_apply_workers_max as u64;
         self.within("replication.parallel_apply_workers_max", workers, 0, 64);
     }

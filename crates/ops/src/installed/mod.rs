@@ -34,6 +34,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         replica::DEFINITION_LOCK,
         replica::KEY_EQUALITY,
         apply::SKIPPED_CHECKS,
+        apply::PREFETCH,
         replica::AS_OWNER,
         replica::ADMIN,
         replica::ABORTED_BACKENDS,

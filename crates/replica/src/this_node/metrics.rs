@@ -36,6 +36,9 @@ pub struct Metrics {
     pub slow_transactions: Counter,
     pub early_transactions: Counter,
     pub streamed_transactions: Counter,
+    pub prefetched_keys: Counter,
+    pub prefetch_failures: Counter,
+    pub prefetch_sessions: Gauge,
     pub parallel_transactions: Counter,
     pub parallel_fallbacks: Counter,
     pub parallel_workers: Gauge,
@@ -117,6 +120,7 @@ impl Metrics {
             add(name, "Always 0; kept for compatibility", &Counter::default());
         }
         metrics.register_the_rest(registry);
+        metrics.register_prefetch(registry);
         metrics.register_parallel_apply(registry);
         metrics
     }
@@ -136,6 +140,24 @@ impl Metrics {
             "synapsedb_replication_parallel_workers",
             "Open sessions of parallel apply workers",
             self.parallel_workers.clone(),
+        );
+    }
+
+    fn register_prefetch(&self, registry: &mut Registry) {
+        registry.register(
+            "synapsedb_replication_prefetched_keys",
+            "Index keys that were looked up ahead of apply",
+            self.prefetched_keys.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_prefetch_failures",
+            "Prefetch statements and logins that failed or timed out",
+            self.prefetch_failures.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_prefetch_sessions",
+            "Open prefetch sessions",
+            self.prefetch_sessions.clone(),
         );
     }
 

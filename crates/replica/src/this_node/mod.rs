@@ -4,6 +4,7 @@ pub mod activity;
 pub mod background_ddl;
 pub mod clock;
 pub mod disk_space;
+pub mod extra_sessions;
 pub mod gaps;
 mod last_ddl;
 pub mod metrics;

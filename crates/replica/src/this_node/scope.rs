@@ -14,6 +14,8 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::client::Client;
 use tokio::sync::Notify;
 
+use super::extra_sessions::ExtraSessions;
+
 /// A session that several tasks use, once it has been opened.
 pub type SharedSession = tokio::sync::Mutex<Option<Arc<Client>>>;
 
@@ -36,6 +38,8 @@ pub struct SharedServer {
     pub(crate) awaited: AtomicU64,
     /// Whether an additional database has orphans or has lost its slot, so that the node must not serve clients.
     pub is_unfit: AtomicBool,
+    /// The budget of sessions for prefetching and parallel apply.
+    pub extra_sessions: ExtraSessions,
     /// The session in which all additional databases check the visibility of their commits.
     pub(super) snapshot_session: SharedSession,
     /// The [`RESTORED`] directories of all databases. Each is removed once its transactions are applied.
