@@ -1,5 +1,23 @@
 //! When a Raft member starts an election, and when it consents to another member's (pre-vote).
 
+/// The duration of a durable write that the configured timeouts allow for.
+const FAST_WRITE_MS: u64 = 50;
+/// Timeouts do not grow beyond this write delay.
+const WRITE_DELAY_MAX_MS: u64 = 3_000;
+/// A write of the log takes at most as long as this many syncs of the disk probe.
+const SYNCS_PER_WRITE: u64 = 5;
+
+/// The measurements that predict the duration of the next durable write of the log.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteTimes {
+    /// A write at startup.
+    pub initial_ms: u64,
+    /// The last write if it is recent, otherwise 0.
+    pub recent_ms: u64,
+    /// A current sync of the disk probe, if the agent runs one.
+    pub sync_ms: Option<u64>,
+}
+
 /// The timeouts of elections, from the configuration and the current measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
@@ -35,6 +53,15 @@ pub enum PreVote {
     Refuse,
     /// An election is needed, but the member is the better candidate.
     RunInstead,
+}
+
+impl WriteTimes {
+    /// The value of [`Timing::write_delay_ms`]. A slow start counts only while the disk remains slow.
+    pub fn delay_ms(self) -> u64 {
+        let limit_ms = self.sync_ms.unwrap_or(u64::MAX).saturating_mul(SYNCS_PER_WRITE);
+        let write_ms = self.initial_ms.min(limit_ms).max(self.recent_ms);
+        write_ms.saturating_sub(FAST_WRITE_MS).min(WRITE_DELAY_MAX_MS)
+    }
 }
 
 impl Timing {
@@ -108,6 +135,14 @@ mod tests {
         ] {
             assert_eq!(LOCAL.pre_vote(voter), PreVote::Refuse, "{voter:?}");
         }
+    }
+
+    #[test]
+    fn a_slow_start_counts_only_while_the_disk_is_slow() {
+        let delay =
+            |recent_ms, sync_ms| WriteTimes { initial_ms: 2_000, recent_ms, sync_ms }.delay_ms();
+        assert_eq!([delay(0, None), delay(0, Some(1_000)), delay(0, Some(1))], [1_950, 1_950, 0]);
+        assert_eq!([delay(500, Some(1)), delay(9_000, Some(1))], [450, 3_000]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use synapsedb_core::database::{self, DatabaseId};
-use synapsedb_core::election::Timing;
+use synapsedb_core::election::{Timing, WriteTimes};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::job::JobTable;
 use synapsedb_core::state::{ClusterState, Command, Outcome};
@@ -98,10 +98,6 @@ impl Default for Config {
     }
 }
 
-/// The duration of a durable write that the configured timeouts allow for.
-const FAST_WRITE: Duration = Duration::from_millis(50);
-/// Timeouts do not grow beyond this write delay.
-const WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
 /// How long a slow write extends the timeouts.
 const WRITE_AGE_MAX: Duration = Duration::from_secs(10);
 
@@ -199,6 +195,8 @@ struct Shared {
     election: election::Timer,
     /// How long a durable write took when the agent started.
     initial_write: Duration,
+    /// See [`Handle::report_sync_time`].
+    sync_ms: Mutex<Option<u64>>,
     /// The highest commit index that a leader has reported since the agent started; 0 if none has.
     leader_commit: AtomicU64,
     /// When this node last knew a leader, which may be itself.
@@ -266,6 +264,7 @@ pub async fn new(
         silenced: AtomicBool::new(false),
         election: election::Timer::new(),
         initial_write: loaded.write,
+        sync_ms: Mutex::new(None),
         leader_commit: AtomicU64::new(0),
         leader_seen: Mutex::new(None),
     });
@@ -425,6 +424,11 @@ impl Handle {
             .is_some_and(|voters| voters.contains(&me))
     }
 
+    /// Reports the current sync time of the disk, so that a slow start does not extend the timeouts permanently.
+    pub fn report_sync_time(&self, sync_ms: u64) {
+        *self.shared.sync_ms.lock() = Some(sync_ms);
+    }
+
     /// While `declines` is set, this node gives up its leadership, and lets the other members run for election first.
     pub fn decline_leadership(&self, declines: bool) {
         self.shared.election.declines.store(declines, Ordering::Relaxed);
@@ -476,13 +480,16 @@ impl Shared {
     }
 
     fn timing(&self) -> Timing {
-        let write = self.initial_write.max(self.store.recent_write(WRITE_AGE_MAX));
+        let writes = WriteTimes {
+            initial_ms: self.initial_write.as_millis() as u64,
+            recent_ms: self.store.recent_write(WRITE_AGE_MAX).as_millis() as u64,
+            sync_ms: *self.sync_ms.lock(),
+        };
         Timing {
             election_min_ms: self.config.election_min_ms,
             election_max_ms: self.config.election_max_ms,
             network_delay_ms: self.peers.network_delay().as_millis() as u64,
-            write_delay_ms: write.saturating_sub(FAST_WRITE).min(WRITE_DELAY_MAX).as_millis()
-                as u64,
+            write_delay_ms: writes.delay_ms(),
         }
     }
 }

@@ -60,7 +60,9 @@ impl Task {
             .await;
             has_error = has_failed;
             window.record(tick::lease_clock_ms(), duration_ms);
-            self.report(window.times(tick::lease_clock_ms(), 0), has_error);
+            let times = window.times(tick::lease_clock_ms(), 0);
+            self.raft.report_sync_time(times.median_ms.max(times.longest_ms));
+            self.report(times, has_error);
             tick::rest(INTERVAL).await;
         }
     }
