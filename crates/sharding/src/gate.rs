@@ -102,7 +102,8 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
     }
     agent.gate_version.send_replace(state.shards.version);
     let Some(transfer) = outgoing else { return Ok(()) };
-    match timeout(RELEASE_TIMEOUT, release(agent, transfer)).await {
+    let limit = RELEASE_TIMEOUT + 4 * agent.cluster.peers.network_delay();
+    match timeout(limit, release(agent, transfer)).await {
         Ok(Ok(position)) => agent.propose(state, Change::Finish(position)).await,
         Ok(Err(_)) | Err(_) => agent.propose(state, Change::Cancel).await,
     }

@@ -39,6 +39,25 @@ async fn raft_status(hosts: &HostCluster, host: u8, has_leader: bool) -> serde_j
     status
 }
 
+/// A read lease expires before it reaches a distant router, so every read must catch up with the other owners.
+async fn use_shards(hosts: &HostCluster) {
+    write(hosts, 1, "create table if not exists s (k int primary key)").await;
+    hosts.write_endpoint(1).sql("select synapsedb.distribute('s', 'k')").await;
+    eventually("the shards have moved", 2 * NOTICED, async || {
+        hosts.try_run(1, &["shards", "rebalance"]).await.map(drop)
+    })
+    .await;
+    let reader = hosts.write_endpoint(2).session().await;
+    for key in 1..=4 {
+        write(hosts, 1, &format!("insert into s values ({key}) on conflict do nothing")).await;
+        let sql = format!("select k from s where k = {key}");
+        assert_eq!(reader.rows(&sql).await.unwrap(), [key.to_string()]);
+    }
+    assert_eq!(reader.rows("select count(*) from s").await.unwrap(), ["4"]);
+    let origins = "select distinct (pg_xact_commit_timestamp_origin(xmin)).roident from s";
+    assert!(reader.rows(origins).await.unwrap().len() > 1, "one node has written all rows");
+}
+
 async fn fail_over(hosts: &HostCluster) {
     let primary = hosts.primary(1).await;
     let others: Vec<u8> = (1..=3).filter(|host| *host != primary).collect();
@@ -78,10 +97,11 @@ async fn isolation_keeps_the_term_and_failover_survives_sudden_latency_with_slow
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn distant_hosts_join_run_ddl_and_fail_over() {
+async fn distant_hosts_join_run_ddl_move_shards_and_fail_over() {
     let Some(hosts) = crate::hosts(3) else { return };
     hosts.set_round_trip(DISTANT);
     hosts.create(3).await;
     assert_eq!(hosts.http(3, "/raft/status").await["voters"], serde_json::json!([1, 2, 3]));
+    use_shards(&hosts).await;
     fail_over(&hosts).await;
 }
