@@ -1,10 +1,12 @@
 //! One paced writer per host and ledger, and the checks of what they have written.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -20,6 +22,7 @@ use crate::try_eventually;
 
 const DATABASES: [&str; 2] = ["synapsedb", "branch"];
 const PAUSE: Duration = Duration::from_millis(700);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
@@ -45,6 +48,8 @@ struct Writer {
     started: AtomicU64,
     /// The value of `started` for the last acknowledged transaction.
     acknowledged: AtomicU64,
+    committed_at: Mutex<Instant>,
+    /// The last error since that commit.
     last_error: Mutex<String>,
 }
 
@@ -93,6 +98,8 @@ impl Load {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let writers = self.writers.iter().filter(|writer| hosts.contains(&writer.host));
         let marks: Vec<_> = writers.map(|it| (it, it.started.load(Ordering::SeqCst))).collect();
+        // Ends the current pause of each writer.
+        self.pace.send_modify(|_| {});
         for (writer, mark) in marks {
             while writer.acknowledged.load(Ordering::SeqCst) <= mark {
                 ensure!(
@@ -110,28 +117,23 @@ impl Load {
 
     /// Checks the ledgers on each node. Only a missing transfer is waited for.
     pub(super) async fn check(&self, hosts: &HostCluster, nodes: &[u8]) -> Result<()> {
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        let expected: Vec<_> = self.ledgers.iter().map(|ledger| ledger.acknowledged()).collect();
-        for (ledger, expected) in self.ledgers.iter().zip(&expected) {
-            for &node in nodes {
-                let server = hosts.server(node).in_database(ledger.database);
-                loop {
-                    let row = server.try_rows(&ledger.audit_sql()).await?.concat();
-                    let missing = ledger
-                        .audit(&row, expected)
-                        .with_context(|| format!("node {node}, {ledger}"))?;
-                    if missing.is_empty() {
-                        break;
-                    }
-                    ensure!(
-                        Instant::now() < deadline,
-                        "node {node} lacks acknowledged transfers ({ledger}): {missing:?}"
-                    );
-                    tokio::time::sleep(PAUSE).await;
-                }
-            }
+        let mut audits = Vec::new();
+        for ledger in &self.ledgers {
+            let expected = ledger.acknowledged();
+            audits.extend(nodes.iter().map(|node| audit(hosts, *node, ledger, expected.clone())));
         }
-        Ok(())
+        try_join_all(audits).await.map(drop)
+    }
+
+    /// Describes the writers without a recent commit.
+    pub(super) fn stalled_writers(&self) -> Vec<String> {
+        let describe = |writer: &Arc<Writer>| {
+            let (age, error) = (writer.committed_at.lock().elapsed(), writer.last_error.lock());
+            let Writer { host, ledger, .. } = &**writer;
+            (age > 3 * PAUSE)
+                .then(|| format!("host {host}, {ledger}: no commit for {age:.0?}. {error}"))
+        };
+        self.writers.iter().filter_map(describe).collect()
     }
 
     /// Stops the writers, checks the ledgers, and requires equal nodes without prepared transactions.
@@ -170,6 +172,7 @@ impl Writer {
             route,
             started: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
+            committed_at: Mutex::new(Instant::now()),
             last_error: Mutex::default(),
         }
     }
@@ -180,7 +183,7 @@ impl Writer {
                 Ok(client) => self.write(&client, &mut pace, &mut rng).await,
                 Err(error) => *self.last_error.lock() = format!("{error:#}"),
             }
-            tokio::time::sleep(PAUSE).await;
+            let _ = tokio::time::timeout(PAUSE, pace.changed()).await;
         }
     }
 
@@ -191,13 +194,15 @@ impl Writer {
             let outcome = self.ledger.transfer(client, rng).await;
             if outcome == Outcome::Acknowledged {
                 self.acknowledged.store(number, Ordering::SeqCst);
+                *self.committed_at.lock() = Instant::now();
+                self.last_error.lock().clear();
             } else {
                 *self.last_error.lock() = format!("{outcome:?}");
                 if outcome.sqlstate().is_none_or(str::is_empty) {
                     return;
                 }
             }
-            let current = *pace.borrow_and_update();
+            let current = *pace.borrow();
             match current {
                 Pace::Stopped => return,
                 Pace::Full if outcome == Outcome::Acknowledged => {}
@@ -206,6 +211,29 @@ impl Writer {
                 }
             }
         }
+    }
+}
+
+async fn audit(
+    hosts: &HostCluster,
+    node: u8,
+    ledger: &Ledger,
+    expected: BTreeSet<u64>,
+) -> Result<()> {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    let server = hosts.server(node).in_database(ledger.database);
+    loop {
+        let row = server.try_rows(&ledger.audit_sql()).await?.concat();
+        let missing =
+            ledger.audit(&row, &expected).with_context(|| format!("node {node}, {ledger}"))?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "node {node} lacks acknowledged transfers ({ledger}): {missing:?}"
+        );
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -9,9 +9,11 @@ mod update;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::try_join_all;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use tokio::signal::unix::{SignalKind, signal};
 
 pub use self::faults::Fault;
 use self::load::Load;
@@ -23,6 +25,10 @@ use crate::parallel_apply::Usage;
 const NODES: [u8; 3] = [1, 2, 3];
 /// After this time, a cluster is considered to need an operator.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
+/// How often a fault that is still in progress is reported.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// The limit for a fault with all its commands and checks.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The options of `cargo dev soak hosts`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,6 +40,9 @@ pub struct Options {
     /// `hosts`: repeats these faults in order. By default all are mixed, and every third is a power loss.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub sequence: Vec<Fault>,
+    /// `hosts`: keeps the logs even if the test passes.
+    #[arg(long)]
+    pub keep_logs: bool,
 }
 
 /// Runs [`soak`] on new hosts, or else a rolling update from `older` and the replacement of a host.
@@ -43,11 +52,22 @@ pub struct Options {
 pub async fn run(binary: Binary, options: &Options, older: Option<&Path>, seed: u64) -> Result<()> {
     let count = if older.is_some() { 4 } else { 3 };
     let hosts = HostCluster::new(&binary, count)?.context(HostCluster::REQUIREMENTS)?;
-    let result = match older {
-        Some(older) => update::run(&hosts, older, binary.path(), seed).await,
-        None => soak(&hosts, options, seed).await,
+    let mut terminated = signal(SignalKind::terminate())?;
+    let test = async {
+        match older {
+            Some(older) => update::run(&hosts, older, binary.path(), seed).await,
+            None => soak(&hosts, options, seed).await,
+        }
     };
-    result.inspect_err(|_| hosts.keep_logs())
+    let result = tokio::select! {
+        result = test => result,
+        _ = terminated.recv() => Err(anyhow!("terminated")),
+        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+    };
+    if options.keep_logs || result.is_err() {
+        hosts.keep_logs();
+    }
+    result
 }
 
 /// Creates a cluster on three empty hosts, and checks it after each fault. The seed determines the faults, but not the
@@ -74,13 +94,20 @@ pub async fn soak(hosts: &HostCluster, options: &Options, seed: u64) -> Result<(
             step.run(hosts, &load, victim).await?;
             let ended_at = Instant::now();
             load.await_commits(&NODES).await?;
+            let committing = ended_at.elapsed();
             await_healthy(hosts, &NODES).await?;
-            let recovery = ended_at.elapsed();
-            load.check(hosts, &NODES).await.map(|()| recovery)
+            let times = (ended_at - started_at, committing, ended_at.elapsed());
+            load.check(hosts, &NODES).await.map(|()| times)
         };
-        let recovery = result.await.with_context(|| format!("{label}, {step:?}"))?;
+        let result = tokio::select! {
+            result = result => result,
+            error = report_delays(hosts, &load, &label, victim % 3 + 1) => Err(error),
+        };
+        let (fault, committing, healthy) = result.with_context(|| format!("{label}, {step:?}"))?;
         println!(
-            "{label}: {:.1?} including {recovery:.1?} of recovery, primary {primary} -> {}, {} acknowledged",
+            "{} {label}: {:.1?} (fault {fault:.1?}, commits after {committing:.1?}, healthy after {healthy:.1?}), \
+             primary {primary} -> {}, {} acknowledged",
+            time_of_day(),
             started_at.elapsed(),
             hosts.primary(1).await,
             load.acknowledged()
@@ -98,10 +125,30 @@ pub async fn soak(hosts: &HostCluster, options: &Options, seed: u64) -> Result<(
     usage.check()
 }
 
+/// Periodically prints the clients that do not commit and the status on `host`. Returns after [`STEP_TIMEOUT`].
+async fn report_delays(hosts: &HostCluster, load: &Load, label: &str, host: u8) -> anyhow::Error {
+    let started_at = Instant::now();
+    while started_at.elapsed() < STEP_TIMEOUT {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        println!(
+            "  {label} is unfinished after {:.0?}, at {}",
+            started_at.elapsed(),
+            time_of_day()
+        );
+        load.stalled_writers().iter().for_each(|line| println!("    {line}"));
+        match tokio::time::timeout(REPORT_INTERVAL, hosts.try_run(host, &["status"])).await {
+            Ok(Ok(_)) => println!("    the cluster is healthy on host {host}"),
+            Ok(Err(status)) => status.lines().for_each(|line| println!("    {line}")),
+            Err(_) => println!("    synapsedb status does not finish on host {host}"),
+        }
+    }
+    anyhow!("unfinished after {STEP_TIMEOUT:?}")
+}
+
 /// Waits until `synapsedb status` has succeeded on each of the hosts.
 async fn await_healthy(hosts: &HostCluster, nodes: &[u8]) -> Result<()> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for &host in nodes {
+    let await_host = |host: u8| async move {
         while let Err(status) = hosts.try_run(host, &["status"]).await {
             ensure!(
                 Instant::now() < deadline,
@@ -109,6 +156,15 @@ async fn await_healthy(hosts: &HostCluster, nodes: &[u8]) -> Result<()> {
             );
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-    }
-    Ok(())
+        anyhow::Ok(())
+    };
+    // Polling all hosts would slow the recovery down.
+    await_host(nodes[0]).await?;
+    try_join_all(nodes[1..].iter().copied().map(await_host)).await.map(drop)
+}
+
+/// The current time in UTC, as in the logs.
+fn time_of_day() -> String {
+    let seconds = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    format!("{:02}:{:02}:{:02}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }

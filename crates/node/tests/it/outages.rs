@@ -16,7 +16,7 @@ const LATENCY: Duration = Duration::from_millis(300);
 async fn acknowledged_transfers_survive_power_losses_and_a_partition() {
     let Some(hosts) = crate::hosts(3) else { return };
     let sequence = vec![Fault::PowerPrimary, Fault::Partition, Fault::PowerAllPrimaryLast];
-    let options = Options { count: sequence.len(), sequence };
+    let options = Options { count: sequence.len(), sequence, keep_logs: false };
     outages::soak(&hosts, &options, synapsedb_dev::seed()).await.unwrap();
 }
 
