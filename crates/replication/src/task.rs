@@ -408,7 +408,7 @@ async fn repeated(parts: Arc<Subsystems>, stop: Shutdown, part: SessionTask) -> 
             () = stop.cancelled() => break,
             ended = async {
                 match part {
-                    SessionTask::Probe => probe::run(&recent.node).await,
+                    SessionTask::Probe => probe::run(&recent).await,
                     SessionTask::WriteDetector => write_detector::run(&recent.node).await,
                     SessionTask::CommitWatchdog => durability::interrupted::unblock_publishers(&recent.node).await,
                     SessionTask::Progress => progress(&recent).await,

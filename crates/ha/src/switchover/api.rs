@@ -100,10 +100,7 @@ async fn switchover(
             return ErrorBody::new("bad_request", error.to_string()).with(StatusCode::BAD_REQUEST);
         }
     };
-    match component
-        .switch(SwitchoverRequest { from, to, force: body.force, is_automatic: false })
-        .await
-    {
+    match component.switch(SwitchoverRequest { from, to, force: body.force, reason: None }).await {
         Ok(done) => Json(SwitchedBody {
             message: format!("Successfully switched over to \"node-{}\"", done.to),
             primary: done.to.get(),

@@ -27,8 +27,12 @@ pub(super) async fn run(switchover: Arc<Switchover>) {
         let message = format!("switching over from node {from} to node {to}: {cause}");
         tracing::info!("{message}");
         failover.note(message);
-        let request =
-            SwitchoverRequest { from: Some(from), to: Some(to), force: false, is_automatic: true };
+        let request = SwitchoverRequest {
+            from: Some(from),
+            to: Some(to),
+            force: false,
+            reason: Some(reason),
+        };
         let result = switchover.switch(request).await;
         let has_paused_in_vain = matches!(result, Err(SwitchoverError::Failed(_)));
         if let Err(error) = result {

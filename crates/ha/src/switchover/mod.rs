@@ -10,6 +10,8 @@
 
 mod api;
 mod automatic;
+mod catch_up;
+mod idle;
 mod links;
 mod maintenance;
 mod patroni;
@@ -26,11 +28,11 @@ use serde::{Deserialize, Serialize};
 use synapsedb_cluster::component::{Component, Port};
 use synapsedb_cluster::gossip::{MemberState, View};
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::{gossip, peers, raft};
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::{Command, Outcome};
+use synapsedb_core::switchover::Reason;
 use synapsedb_replication as replication;
 use synapsedb_router as router;
 use utoipa::OpenApi as _;
@@ -100,13 +102,13 @@ struct SwitchoverRequest {
     to: Option<NodeId>,
     /// Also if transactions do not end in time: they are rolled back.
     force: bool,
-    /// Whether it respects a pause of failover and starts a cooldown.
-    is_automatic: bool,
+    /// The reason for an automatic switchover, which respects a pause of failover and starts a cooldown.
+    reason: Option<Reason>,
 }
 
 impl SwitchoverRequest {
     fn command(&self, node: NodeId, expected: Epoch) -> Command {
-        match self.is_automatic {
+        match self.reason.is_some() {
             true => Command::SwitchPrimary { node, expected, at: failover::wall_clock() },
             false => Command::SetPrimary { node, expected },
         }
@@ -176,6 +178,10 @@ pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
     peers.serve_json(links::SERVICE, &shared, async |this, _, limit| {
         this.drain_links_here(limit).await.map_err(|error| format!("{error:#}"))
     });
+    peers.serve_json(catch_up::SERVICE, &shared, async |this, _, limit| {
+        this.replication.visible_positions(limit).await.map_err(|error| format!("{error:#}"))
+    });
+    idle::serve(&shared);
     let routes = api::routes(switchover.clone())
         .merge(maintenance::routes(switchover.clone()))
         .merge(patroni::routes(switchover));
@@ -275,7 +281,7 @@ impl Switchover {
                 |from| !state.paused || lag_ms(&self.gossip.view(), from, self.me).is_some();
             let tried = match from {
                 Some(from) if is_running(from) => {
-                    self.try_once(from, to, request.force, patience).await.map(Some)
+                    self.try_once(from, to, &request, patience).await.map(Some)
                 }
                 // A failed node stays the primary while failover is paused. It may only appear to have failed.
                 Some(node) if !request.force => match self.prepared_at(node).await {
@@ -330,10 +336,12 @@ impl Switchover {
         &self,
         from: NodeId,
         to: NodeId,
-        force: bool,
+        request: &SwitchoverRequest,
         patience: u32,
     ) -> Result<(HoldRequest, Instant)> {
-        let (begun, (ended_within, held_for)) = (Instant::now(), self.time_limits(from, patience));
+        let (ended_within, held_for) = self.time_limits(from, patience);
+        self.prepare_catch_up(from, held_for).await?;
+        let (begun, force) = (Instant::now(), request.force);
         let for_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (holder, primary) = (rand::random(), from);
         let hold = HoldRequest {
@@ -347,34 +355,15 @@ impl Switchover {
             moves_shards: false,
         };
         let settled = async {
-            let mut open = self.hold(hold).await?;
-            while open > 0 && begun.elapsed() < ended_within {
-                tokio::time::sleep(LOOKED_EVERY).await;
-                open = self.hold(HoldRequest { looks: true, ..hold }).await?;
-            }
-            if open > 0 && !force {
-                bail!(
-                    "{open} transactions on node {from} did not finish (see `show clients` in database \
-                     synapsedb_admin); --force rolls them back"
-                );
-            }
-            while !force && let count @ 1.. = self.prepared_at(from).await? {
-                if begun.elapsed() >= ended_within {
-                    bail!(PreparedTransactions { node: from, count });
-                }
-                tokio::time::sleep(LOOKED_EVERY).await;
+            tokio::select! {
+                ended = self.await_transactions(hold, force, begun + ended_within) => ended?,
+                never = self.roll_back_idle(from), if request.reason == Some(Reason::SlowDisk) => never?,
             }
             let left = || held_for.saturating_sub(begun.elapsed());
             if !force {
                 self.drain_links(from, to, left()).await?;
             }
-            let position = self.replication.position_of(from, left()).await?;
-            let mut target = position.applied;
-            target.advance(from, position.published);
-            self.replication.wait_for_position(to, target, left()).await?;
-            self.databases
-                .wait_for(to, &self.databases.committed(from, left()).await?, left())
-                .await?;
+            self.catch_up(from, to, begun + held_for).await?;
             if let Some(reason) = self.data_defect(to, force) {
                 bail!(reason);
             }
@@ -394,12 +383,44 @@ impl Switchover {
         }
     }
 
+    /// Holds new transactions, and waits for the open and the prepared ones.
+    async fn await_transactions(
+        &self,
+        hold: HoldRequest,
+        force: bool,
+        deadline: Instant,
+    ) -> Result<()> {
+        let from = hold.primary;
+        let mut open = self.hold(hold).await?;
+        while open > 0 && Instant::now() < deadline {
+            tokio::time::sleep(LOOKED_EVERY).await;
+            open = self.hold(HoldRequest { looks: true, ..hold }).await?;
+        }
+        if open > 0 && !force {
+            bail!(
+                "{open} transactions on node {from} did not finish (see `show clients` in database \
+                 synapsedb_admin); --force rolls them back"
+            );
+        }
+        while !force && let count @ 1.. = self.prepared_at(from).await? {
+            if Instant::now() >= deadline {
+                bail!(PreparedTransactions { node: from, count });
+            }
+            tokio::time::sleep(LOOKED_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// The median sync time of a node's disks; zero if it reports none.
+    fn sync_time(&self, node: NodeId) -> Duration {
+        let view = self.gossip.view();
+        let disk = view.members.get(&node).and_then(|member| member.facts.as_ref()?.disk);
+        Duration::from_millis(disk.map_or(0, |disk| disk.median_ms)).min(SYNC_TIME_MAX)
+    }
+
     /// How long an attempt waits for open transactions, and how long it holds new ones.
     fn time_limits(&self, primary: NodeId, factor: u32) -> (Duration, Duration) {
-        let view = self.gossip.view();
-        let disk = view.members.get(&primary).and_then(|member| member.facts.as_ref()?.disk);
-        let sync = Duration::from_millis(disk.map_or(0, |disk| disk.median_ms)).min(SYNC_TIME_MAX);
-        let step = sync + self.peers.network_delay();
+        let step = self.sync_time(primary) + self.peers.network_delay();
         (ENDED_WITHIN * factor + step * STEPS_TO_END, HELD_FOR * factor + step * STEPS_TO_HOLD)
     }
 
@@ -424,7 +445,7 @@ impl Switchover {
     ) -> Result<(Option<NodeId>, NodeId), SwitchoverError> {
         let (state, view) = (self.raft.state(), self.gossip.view());
         let refused = |text: String| Err(SwitchoverError::Refused(text));
-        if request.is_automatic && state.paused {
+        if request.reason.is_some() && state.paused {
             return refused("failover is paused".to_owned());
         }
         if let Some(from) = request.from

@@ -34,15 +34,20 @@ impl Switchover {
         if self.peers.level_of(node).is_some_and(|level| level < Level::TERMS) {
             return Ok(0);
         }
-        self.peers.call_json(node, SERVICE, &(), TIMEOUT).await
+        self.peers.call_json(node, SERVICE, &(), self.count_timeout(node)).await
     }
 
     pub(super) async fn prepared_here(&self) -> Result<u64> {
-        let mut count = 0;
+        let (mut count, limit) = (0, self.count_timeout(self.me));
         for replication in self.databases.active().into_iter().chain([self.replication.clone()]) {
-            count += tokio::time::timeout(TIMEOUT, replication.count_prepared_by_users()).await??;
+            count += tokio::time::timeout(limit, replication.count_prepared_by_users()).await??;
         }
         Ok(count)
+    }
+
+    /// The query shares its session with statements that flush the WAL.
+    fn count_timeout(&self, node: NodeId) -> Duration {
+        TIMEOUT + 2 * self.sync_time(node)
     }
 
     /// The warning for a forced switchover that leaves prepared transactions on `node`.

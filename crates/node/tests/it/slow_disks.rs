@@ -31,7 +31,7 @@ async fn becomes_primary(cluster: &Cluster, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_primary_switches_over_once_without_client_errors() {
+async fn a_slow_primary_switches_over_once_and_rolls_back_only_idle_transactions() {
     let Some(hosts) = crate::hosts(3) else { return };
     for host in 1..=3 {
         // An overloaded machine must cause neither a failover nor a client timeout.
@@ -43,13 +43,21 @@ async fn a_slow_primary_switches_over_once_without_client_errors() {
     let (old, endpoint) = (hosts.primary(1).await, hosts.write_endpoint(2));
     let other = old % 3 + 1;
     endpoint
-        .sql("create table counted (n int primary key, v int); insert into counted values (1, 0)")
+        .sql("create table counted (n int primary key, v int); insert into counted values (1, 0), (2, 0)")
         .await;
-    let (session, is_done) = (endpoint.session().await, AtomicBool::new(false));
-    let writer = async {
+    endpoint.sql("create table t (id int primary key)").await;
+    let idle = hosts.write_endpoint(other).session().await;
+    let direct = hosts.server(old).session().await;
+    idle.rows("begin; insert into t values (0)").await.unwrap();
+    direct.rows("begin; select 1").await.unwrap();
+    let is_done = AtomicBool::new(false);
+    let writer = async |n: u8, class: &str| {
+        let session = endpoint.session().await;
+        let sql =
+            format!("begin; set local synchronous_commit = {class}; {COUNT} where n = {n}; commit");
         let mut commits = 0;
         while !is_done.load(Ordering::Relaxed) {
-            session.rows(COUNT).await.unwrap();
+            session.rows(&sql).await.unwrap();
             commits += 1;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -61,6 +69,10 @@ async fn a_slow_primary_switches_over_once_without_client_errors() {
         prints(&hosts, other, "status", "its disk is slow").await;
         let new = hosts.primary(other).await;
         assert_ne!(new, old);
+        let error = idle.rows("commit").await.unwrap_err();
+        assert_eq!(error.code().map(|code| code.code()), Some("40001"), "{error:?}");
+        assert_eq!(idle.rows("select count(*) from t").await.unwrap(), ["0"]);
+        direct.rows("commit").await.unwrap();
 
         // The slowness follows the primary.
         hosts.set_sync_latency(old, Duration::ZERO);
@@ -72,8 +84,11 @@ async fn a_slow_primary_switches_over_once_without_client_errors() {
         assert_eq!(hosts.primary(old).await, new);
         is_done.store(true, Ordering::Relaxed);
     };
-    let (commits, ()): (u64, ()) = tokio::join!(writer, faults);
-    assert_eq!(endpoint.value("select v from counted").await, commits.to_string());
+    // The second writer's commits are acknowledged before the primary has flushed or decoded them.
+    let (durable, unflushed, ()): (u64, u64, ()) =
+        tokio::join!(writer(1, "on"), writer(2, "off"), faults);
+    let expected = [durable, unflushed].map(|commits| commits.to_string());
+    assert_eq!(endpoint.rows("select v from counted order by n").await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,6 +55,11 @@ impl OwnCommits {
         decoded.push_front((xid, time, end));
     }
 
+    /// Records the commit of a probe row. No reader needs it, so [`Self::end_of`] finds it before it is decoded.
+    pub fn note_probe(&self, xid: u32, time: Timestamp) {
+        self.decoded(xid, time, Lsn::ZERO);
+    }
+
     /// Where a recent commit ends in the WAL, if the publisher has read it. The time tells reused IDs apart.
     pub fn end_of(&self, xid: u32, time: Timestamp) -> Option<Lsn> {
         self.decoded.lock().iter().find(|it| (it.0, it.1) == (xid, time)).map(|it| it.2)

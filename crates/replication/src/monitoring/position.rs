@@ -150,7 +150,7 @@ async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     Ok(Position { read, published, applied, received, received_ends })
 }
 
-async fn look(client: &Client, database: DatabaseId) -> Result<(Lsn, VersionVector)> {
+pub(super) async fn look(client: &Client, database: DatabaseId) -> Result<(Lsn, VersionVector)> {
     let (mut read, mut applied) = (Lsn::ZERO, VersionVector::new());
     for row in client.query_again(include_str!("sql/position.sql"), &[]).await? {
         read = read.max(row.get::<_, String>(0).parse()?);

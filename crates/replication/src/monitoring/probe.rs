@@ -7,8 +7,9 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::time::Timestamp;
 use synapsedb_replica::queries;
+use synapsedb_replica::recent::RecentWrites;
+use synapsedb_replica::this_node::POLL_TIMEOUT;
 use synapsedb_replica::this_node::activity::Probe;
-use synapsedb_replica::this_node::{POLL_TIMEOUT, ThisNode};
 
 use super::lock_holders;
 
@@ -19,7 +20,8 @@ const ALIGNMENT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The server cannot be reached or reports an error.
-pub(crate) async fn run(this: &ThisNode) -> Result<()> {
+pub(crate) async fn run(recent: &RecentWrites) -> Result<()> {
+    let this = &*recent.node;
     let client = this.monitor_sql("probe", &[POLL_TIMEOUT]).await?;
     let write = client.prepare(queries::WRITE_PROBE).await?;
     let read = client.prepare(include_str!("sql/read_probes.sql")).await?;
@@ -31,9 +33,10 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
     let read_every = written_every.min(Duration::from_millis(250));
     let mut applied = this.applied.watch_visible();
     loop {
+        let mut written: Option<i64> = None;
         if tokio::time::Instant::now() >= next_write {
             if this.scope.begin_probe() {
-                client.execute(&write, &[&node, &boot]).await?;
+                written = Some(client.query_one(&write, &[&node, &boot]).await?.get(0));
             }
             next_write = tokio::time::Instant::now() + aligned(written_every);
             lock_holders::look(this, &client).await?;
@@ -44,6 +47,11 @@ pub(crate) async fn run(this: &ThisNode) -> Result<()> {
             let node = NodeId::new(u16::try_from(row.get::<_, i32>(0)).ok()?)?;
             let age_ms = u64::try_from(row.get::<_, i64>(2)).unwrap_or(0);
             let commit_time = row.get::<_, Option<i64>>(3).map(Timestamp::from_unix_us);
+            if let Some((xid, time)) = written.zip(commit_time)
+                && xid == row.get::<_, i64>(4)
+            {
+                recent.own_commits.note_probe(xid as u32, time);
+            }
             Some((node, Probe { age_ms, commit_time }))
         });
         this.activity.probes(probes.collect());

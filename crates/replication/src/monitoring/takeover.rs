@@ -8,10 +8,11 @@ use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::term::Term;
+use synapsedb_core::version::VersionVector;
 use synapsedb_replica::global::server;
 use synapsedb_replica::terms::stranded;
 
-use super::Handle;
+use super::{Handle, position};
 
 impl Handle {
     /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
@@ -32,6 +33,22 @@ impl Handle {
         let received = async { tail.wait_for(|tail| *tail >= lsn).await.is_ok() };
         let _ = tokio::time::timeout(limit, received).await;
         *tail.borrow()
+    }
+
+    /// Positions that include every transaction that is visible here, except probe rows. No sync is needed if the
+    /// commits since the previous call have been decoded, as those of class `quorum` always are.
+    ///
+    /// # Errors
+    /// The server does not respond, or its WAL is not decoded, within `limit`.
+    pub async fn visible_positions(&self, limit: Duration) -> Result<VersionVector> {
+        let (node, client) = (&self.parts.recent.node, self.shared_sql().await?);
+        let applied = tokio::time::timeout(limit, position::look(&client, node.database()));
+        let (applied, own) = tokio::join!(applied, self.last_commit(limit));
+        let (_, mut positions) = applied??;
+        let (here, own) = (node.identity.node, own?);
+        node.applied.expedite([(here, own)]);
+        positions.advance(here, own);
+        Ok(positions)
     }
 
     /// Verifies that this node contains no orphans of its own earlier terms.

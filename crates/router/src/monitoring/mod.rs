@@ -186,6 +186,13 @@ impl Handle {
         self.overview.workers.order(&AdminCommand::Working(node)).await
     }
 
+    /// The server process IDs of the transactions that [`Handle::writing_at`] counts.
+    pub async fn writer_pids(&self, node: NodeId) -> Vec<u32> {
+        let sessions = self.overview.look().await.into_iter().flat_map(|worker| worker.sessions);
+        let servers = sessions.filter(|it| it.is_writing).filter_map(|it| it.server);
+        servers.filter(|server| server.node == node).map(|server| server.pid).collect()
+    }
+
     /// To which node writes may pass. None do until it is given.
     pub fn permit(&self) -> &Permit {
         &self.overview.cluster.permit

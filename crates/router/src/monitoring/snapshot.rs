@@ -60,6 +60,8 @@ pub(crate) struct SessionSnapshot {
     /// The key of its cancel requests.
     pub(crate) secret: [u8; 4],
     pub(crate) activity: Activity,
+    /// Whether a switchover waits for its transaction.
+    pub(crate) is_writing: bool,
     /// How long it has waited for a server connection.
     pub(crate) waited: Duration,
     /// How long ago it asked for one.
@@ -104,6 +106,7 @@ impl SessionSnapshot {
             client: Arc::clone(&entry.client),
             secret: entry.secret,
             activity: entry.activity.get(),
+            is_writing: entry.node().is_some_and(|node| entry.is_writing_at(node)),
             waited: entry.waited(),
             asked: entry.asked.get().map(|asked| asked.elapsed()),
             prepared: entry.prepared.get(),
