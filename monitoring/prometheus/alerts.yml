@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} is much slower than those of the other nodes"
           manual: docs/monitoring.md#slowdisk
+      - alert: SlowFailoverExpected
+        expr: "min(synapsedb_failover_expected_seconds > 0) > 5"
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A failover would pause writes for more than 5 s"
+          manual: docs/monitoring.md#slowfailoverexpected
       - alert: RowsAreLate
         expr: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes) > 10000"
         for: 2m

@@ -21,6 +21,7 @@ MINUTES = 3000
 ZERO, ONE = f"0x{MINUTES}", f"1x{MINUTES}"
 
 PREPARED_AGE = "synapsedb_transactions_oldest_prepared_seconds,kind='global'"
+FAILOVER_TIME = "synapsedb_failover_expected_seconds"
 XID_AGE, FREEZE_AGE = "synapsedb_postgres_xid_age", "synapsedb_postgres_freeze_max_age"
 
 PER_NODE = {
@@ -29,6 +30,7 @@ PER_NODE = {
     "synapsedb_postgres_exits_total": ZERO,
     "synapsedb_failover_primary": ONE,
     "synapsedb_failover_slow_disk": ZERO,
+    FAILOVER_TIME: ONE,
     "synapsedb_raft_leader": ZERO,
     "synapsedb_replication_lag_ms,origin='9'": f"20x{MINUTES}",
     "synapsedb_replication_lag_bytes,origin='9'": ZERO,
@@ -68,6 +70,7 @@ def series(metric: str, node: int = 1) -> str:
 HEALTHY = {
     **{series(metric, node): values for metric, values in PER_NODE.items() for node in (1, 2, 3)},
     series("synapsedb_raft_leader"): ONE,
+    series(FAILOVER_TIME): ZERO,
     "haproxy_backend_active_servers{proxy='read'}": f"3x{MINUTES}",
     "haproxy_backend_active_servers{proxy='write'}": f"3x{MINUTES}",
     "haproxy_backend_active_servers{proxy='stats'}": ZERO,
@@ -107,6 +110,8 @@ SCENARIOS = [
     Scenario("NoPrimary fires", {series("synapsedb_failover_primary", node): FALLS for node in (1, 2, 3)}, "NoPrimary"),
     fault("NoMajority", "synapsedb_raft_leader", FALLS),
     fault("SlowDisk", "synapsedb_failover_slow_disk", ONE),
+    Scenario("one slow successor", {series(FAILOVER_TIME, 2): "60x100"}),
+    Scenario("two slow successors", {series(FAILOVER_TIME, node): "60x100" for node in (2, 3)}, "SlowFailoverExpected"),
     fault("RowsAreLate", LAG, "20x10 15000x100"),
     fault("RowsAreStuck", "synapsedb_replication_apply_failures_total", COUNTS),
     fault("DatabaseNeedsAttention", "synapsedb_databases_warnings", RISES),

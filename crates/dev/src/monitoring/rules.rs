@@ -59,6 +59,15 @@ pub const ALERTS: &[Alert] = &[
         quiet: "",
     },
     Alert {
+        name: "SlowFailoverExpected",
+        watched: "min(synapsedb_failover_expected_seconds > 0)",
+        condition: "> 5",
+        lasting: "1m",
+        severity: "warning",
+        summary: "A failover would pause writes for more than 5 s",
+        quiet: "no node could replace the primary",
+    },
+    Alert {
         name: "RowsAreLate",
         // `lag_bytes` is absent while the origin is down, when `lag_ms` measures its downtime.
         watched: "max by (node, origin) (synapsedb_replication_lag_ms and synapsedb_replication_lag_bytes)",

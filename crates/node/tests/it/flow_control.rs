@@ -1,25 +1,44 @@
 //! Writers at the endpoint cannot outrun all possible successors of the primary.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use synapsedb_dev::eventually;
+use serde_json::Value;
+use synapsedb_dev::{Cluster, eventually};
 
-use crate::{NOTICED, cluster};
+use crate::failover::{patient_cluster, says};
+use crate::{NOTICED, binary};
 
 const DELAY: &str = "synapsedb_replication_flow_control_delay_seconds";
+const EXPECTED: &str = "synapsedb_failover_expected_seconds";
 const INSERT: &str = "insert into slow default values";
 
-/// A peer applies at most 20 rows per second.
-const SCHEMA: &str = "create table slow (id serial primary key);
-    create function pause() returns trigger language plpgsql as 'begin perform pg_sleep(0.05); return new; end';
-    create trigger pause before insert on slow for each row execute function pause();
-    alter table slow enable replica trigger pause";
+/// A peer applies at most 20 rows per second. Unlike a trigger, a constraint permits runs.
+const SCHEMA: &str = "create function pause() returns bool language plpgsql as $$ begin
+        perform pg_sleep(0.05) where current_setting('session_replication_role') = 'replica'; return true; end $$;
+    create table slow (id serial primary key check (pause()))";
+
+/// A peer needs a second per batch while one of its sessions holds the advisory lock.
+const BATCH_SCHEMA: &str = "create table batch (id int primary key);
+    create function pause() returns trigger language plpgsql as $$ begin
+        perform pg_sleep(0.2) where not pg_try_advisory_xact_lock_shared(1); return new; end $$;
+    create trigger pause before insert on batch for each row execute function pause();
+    alter table batch enable replica trigger pause;
+    create procedure fill() language plpgsql as $$ begin for i in 0..299 loop
+        insert into batch select 5 * i + generate_series(1, 5); commit; end loop; end $$";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_backlog_of_slow_peers_stays_short() {
-    let cluster = cluster(3).await;
+async fn the_backlog_of_slow_peers_stays_short_or_is_reported() {
+    let mut cluster = patient_cluster().await;
+    slow_transactions_of_one_shape_are_delayed(&cluster).await;
+    cluster.write_endpoint().sql("create database shop").await;
+    cluster.use_database("shop");
+    a_procedure_raises_the_expected_failover_time(&cluster).await;
+}
+
+async fn slow_transactions_of_one_shape_are_delayed(cluster: &Cluster) {
     let endpoint = cluster.write_endpoint();
     endpoint.sql(SCHEMA).await;
     cluster.all_show("select count(*) from slow", &["0"]).await;
@@ -71,4 +90,43 @@ async fn the_backlog_of_slow_peers_stays_short() {
     })
     .await;
     cluster.assert_equal_rows().await;
+    let largest_group = "select max(n) from (select count(*) n from slow group by xmin::text) g";
+    let sizes = join_all(cluster.nodes().iter().map(|node| node.value(largest_group))).await;
+    let largest = sizes.iter().map(|size| size.parse::<u64>().unwrap()).max().unwrap();
+    assert!((2..=16).contains(&largest), "slow transactions must form short runs: {sizes:?}");
+}
+
+async fn a_procedure_raises_the_expected_failover_time(cluster: &Cluster) {
+    let endpoint = cluster.write_endpoint();
+    endpoint.sql(BATCH_SCHEMA).await;
+    cluster.all_show("select count(*) from batch", &["0"]).await;
+    let brakes = join_all(cluster.nodes().iter().map(|node| node.session())).await;
+    for brake in &brakes {
+        brake.rows("select pg_advisory_lock(1)").await.unwrap();
+    }
+    endpoint.sql("call fill()").await;
+    // The rate predicts 300 s, which the age of the backlog cannot reach within this test.
+    candidates_expect(cluster, 150.0..f64::MAX).await;
+    says(cluster, &["status"], "for the backlog of database \"shop\"").await;
+    let data = cluster.data().to_str().unwrap();
+    let output = binary().run(&["status", "-o", "json", "--data", data]);
+    let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let failover = &status["failover"];
+    let backlog_ms = failover["backlog_ms"]["shop"].as_u64().unwrap();
+    assert!(backlog_ms > 0 && failover["expected_ms"].as_u64() > Some(backlog_ms), "{failover}");
+    for brake in &brakes {
+        brake.rows("select pg_advisory_unlock(1)").await.unwrap();
+    }
+    cluster.all_show("select count(*) from batch", &["1500"]).await;
+    candidates_expect(cluster, 1.0..6.0).await;
+}
+
+/// Waits until exactly the two replicas report an expected failover time in this range.
+async fn candidates_expect(cluster: &Cluster, seconds: Range<f64>) {
+    eventually("the expected failover time", NOTICED, async || {
+        let all = join_all(cluster.nodes().iter().map(|node| node.metric(EXPECTED, ""))).await;
+        let matching = all.iter().filter(|expected| seconds.contains(*expected)).count();
+        (matching == 2).then_some(()).ok_or(format!("{all:?} instead of {seconds:?}"))
+    })
+    .await;
 }
