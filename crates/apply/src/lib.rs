@@ -4,12 +4,13 @@
 //! reported. When the connection to the server is lost, the generation ends, and the next generation queries the
 //! progress again.
 //!
-//! The `worker` applies a transaction in one of three ways, which do not know each other: in `runs` of similar small
-//! transactions, as pipelined statements on the `fast_path`, or `row_by_row` with conflict resolution.
+//! The `worker` applies a transaction in one of four ways, which do not know each other: in `runs` of similar small
+//! transactions, as pipelined statements on the `fast_path`, in `parallel` in a `pool` of further sessions, or
+//! `row_by_row` with conflict resolution.
 //!
 //! **Layers:** `source` · `failure` · `installed` · `row_transfer` ← `session` · `input` · `progress` · `read_waits`
-//! ← `plan` ← `pipeline` ← `catalog` · `other_shards` · `pending_ddl` ← `truncate` ← `runs` · `fast_path` ·
-//! `row_by_row` ← `worker` · `prefetch` ← `task` ← `restored`
+//! ← `plan` ← `pool` ← `pipeline` ← `catalog` · `other_shards` · `pending_ddl` ← `truncate` ← `runs` · `fast_path` ·
+//! `parallel` · `row_by_row` ← `worker` · `prefetch` ← `task` ← `restored`
 
 mod catalog;
 mod failure;
@@ -17,9 +18,11 @@ mod fast_path;
 mod input;
 pub mod installed;
 mod other_shards;
+mod parallel;
 pub mod pending_ddl;
 mod pipeline;
 mod plan;
+mod pool;
 mod prefetch;
 mod progress;
 mod read_waits;

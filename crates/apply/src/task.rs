@@ -39,7 +39,7 @@ pub async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible
         prefetcher.spawn(prefetch::run(recent.clone(), source.clone(), waits.clone()));
     }
     let Err(error) = tokio::select! {
-        ended = apply(&recent, &source) => ended,
+        ended = apply(&recent, &source, &waits) => ended,
         never = record_periodically(&recent.node, &source) => match never {},
         never = waits.monitor(&recent.node, &source) => match never {},
     };
@@ -54,12 +54,16 @@ pub async fn run(recent: Arc<RecentWrites>, source: Source) -> Result<Infallible
     Err(error)
 }
 
-async fn apply(recent: &Arc<RecentWrites>, source: &Source) -> Result<Infallible> {
+async fn apply(
+    recent: &Arc<RecentWrites>,
+    source: &Source,
+    waits: &ReadWaits,
+) -> Result<Infallible> {
     let mut backoff = timing::backoff(&recent.node.config);
     let mut retry_limit = RetryLimit::default();
     loop {
         let ended = recent.node.background_ddl.ended.subscribe();
-        let mut worker = ApplyWorker::start(recent, source).await?;
+        let mut worker = ApplyWorker::start(recent, source, waits).await?;
         *worker.retry_limit() = retry_limit;
         let failure = match worker.follow().await {
             Ok(failure) => failure,

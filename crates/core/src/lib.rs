@@ -7,7 +7,7 @@
 //! | shape | signature | modules |
 //! |---|---|---|
 //! | **step** | `(now, event) -> Vec<Effect>` | [`backoff`], [`durability`], [`flow`], [`stall`] |
-//! | | | [`prefetch`], [`switchover`], [`two_phase`] |
+//! | | | [`prefetch`], [`parallel`], [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`certificates`], [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
@@ -44,6 +44,7 @@ pub mod lease;
 pub mod link;
 pub mod lsn;
 pub mod outcome;
+pub mod parallel;
 pub mod policy;
 pub mod prefetch;
 pub mod progress;

@@ -20,14 +20,11 @@ use crate::failure::{ApplyError, ApplyResult, Cause};
 use crate::input::delivery::sql_bound;
 use crate::other_shards::{OtherShards, disposition};
 use crate::pipeline::Pipeline;
-use crate::plan::shape::{RowChange, Shape};
+use crate::plan::shape::{BATCH_ROWS_MIN, RowChange, Shape};
 use crate::session::{Parameter, Purpose};
 use batch::Batch;
 use keyless::PendingChanges;
 use streaming::StreamedInserts;
-
-/// The smallest batch that is sent as arrays. For fewer rows, individual statements are cheaper.
-const BATCH_ROWS_MIN: usize = 4;
 
 /// The state of the open transaction, with the changes that have not been sent yet.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use synapsedb_replica::this_node::origin::{origin_name, parse_origin_name};
 
 use crate::input::feed::FrameFeed;
 use crate::plan::version_check::VersionCheck;
-use crate::session::{ApplySession, text};
+use crate::session::{ApplySession, SqlFailure, text};
 use crate::source::Source;
 
 /// How many attempts are made to acquire a replication origin that an earlier session still holds.
@@ -47,12 +47,22 @@ pub(crate) async fn open_with_origin(
     source: &Source,
 ) -> Result<ApplySession> {
     let mut session = open(recent, &format!("synapsedb apply {}", source.origin)).await?;
-    take_origin(
-        &mut session,
-        &origin_name(recent.node.database(), source.origin, source.incarnation),
-    )
-    .await?;
+    take_origin(&mut session, &origin_of(recent, source)).await?;
     Ok(session)
+}
+
+/// Opens the session of a parallel apply worker. Its lock timeout is short, because the server cannot detect a deadlock
+/// with a worker that waits for its turn to commit.
+pub(super) async fn open_parallel(recent: &RecentWrites, source: &Source) -> Result<ApplySession> {
+    let mut session = open(recent, &format!("synapsedb apply {} parallel", source.origin)).await?;
+    let timeout_ms = recent.node.config.apply_group_lock_timeout_ms;
+    session.query(&format!("set lock_timeout = {timeout_ms}")).await?;
+    Ok(session)
+}
+
+/// The name of the replication origin of `source`.
+pub(super) fn origin_of(recent: &RecentWrites, source: &Source) -> String {
+    origin_name(recent.node.database(), source.origin, source.incarnation)
 }
 
 /// Reads the replication origins and inherited rows, which identify the writer of a row.
@@ -64,7 +74,7 @@ pub(crate) async fn version_check(
     let origins = session.query(queries::ORIGINS).await?;
     let mut check =
         VersionCheck::new(source.origin, recent.node.identity.node, inherited(session).await?);
-    let own = origin_name(recent.node.database(), source.origin, source.incarnation);
+    let own = origin_of(recent, source);
     for row in &origins {
         if source.is_restored && text(row, 1)? == own {
             check.restored = Some(text(row, 0)?.parse()?);
@@ -114,14 +124,14 @@ pub(crate) async fn open(recent: &RecentWrites, name: &str) -> Result<ApplySessi
 }
 
 /// Only one session can hold a replication origin, and the previous session may not have exited yet.
-async fn take_origin(session: &mut ApplySession, name: &str) -> Result<()> {
+pub(super) async fn take_origin(session: &mut ApplySession, name: &str) -> Result<()> {
     let sql =
         format!("select pg_catalog.pg_replication_origin_session_setup({})", quote::literal(name));
     let mut tries = 0;
     loop {
         match session.query(&sql).await {
             Ok(_) => return Ok(()),
-            Err(error) if tries >= TRIES_MAX => {
+            Err(error) if tries >= TRIES_MAX || !error.is::<SqlFailure>() => {
                 return Err(error)
                     .with_context(|| format!("could not acquire replication origin \"{name}\""));
             }

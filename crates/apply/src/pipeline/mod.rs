@@ -2,6 +2,7 @@
 
 pub(crate) mod blockers;
 pub(crate) mod connect;
+mod parallel;
 pub(crate) mod run_timer;
 pub(crate) mod wal_flusher;
 
@@ -26,6 +27,7 @@ use tokio::time::sleep;
 use crate::failure::{ApplyError, ApplyResult, Cause, ChangeError, ChangeResult, Failure};
 use crate::input::Input;
 use crate::plan::cache::PlanCache;
+use crate::pool::WorkerPool;
 use crate::session::{ApplySession, Outcome, Parameter, Purpose, StatementResult};
 use crate::source::Source;
 use blockers::{BlockerWatch, Waiter};
@@ -37,10 +39,10 @@ const STATEMENTS: &[(&str, &str)] = &[
     ("share_definitions", include_str!("../sql/share_definitions.sql")),
     ("begin", include_str!("../sql/begin_apply.sql")),
     ("end", include_str!("../sql/end_apply.sql")),
-    ("end_first", include_str!("sql/end_first.sql")),
+    ("end_first", include_str!("../sql/end_first.sql")),
     ("table", include_str!("../sql/replica_table.sql")),
     ("keys", queries::TABLE_KEYS),
-    ("skip_rows", include_str!("sql/skip_rows.sql")),
+    ("skip_rows", include_str!("../sql/skip_rows.sql")),
     ("keyless_indexes", queries::KEYLESS_INDEXES),
     ("foreign_keys", queries::TABLE_FOREIGN_KEYS),
     ("ddl", include_str!("sql/call_run_ddl.sql")),
@@ -62,6 +64,8 @@ pub(crate) struct Pipeline<'a> {
     pub(crate) source: &'a Source,
     pub(crate) input: Input<'a>,
     pub(crate) session: ApplySession,
+    pub(crate) pool: WorkerPool,
+    is_parallel: bool,
     /// The plans whose statements are prepared in the session.
     pub(crate) plans: PlanCache,
     pub(crate) flusher: WalFlusher,
@@ -90,6 +94,8 @@ impl<'a> Pipeline<'a> {
             source,
             input,
             session,
+            pool: WorkerPool::default(),
+            is_parallel: false,
             plans: PlanCache::new(),
             flusher: WalFlusher::default(),
             retry_limit: RetryLimit::default(),
@@ -110,6 +116,7 @@ impl<'a> Pipeline<'a> {
 
     /// Discards the transactions in flight, and returns the names of the statements that were not prepared.
     pub(crate) async fn abort(&mut self) -> ApplyResult<Vec<String>> {
+        self.abort_parallel().await?;
         let unprepared = self.session.reset().await?;
         self.run_timer = RunTimer::default();
         self.plans.evict_statements(&unprepared);
@@ -208,8 +215,9 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Waits for everything that is in flight.
+    /// Waits for everything that is in flight. The session then holds the replication origin.
     pub(crate) async fn drain(&mut self) -> ApplyResult<()> {
+        self.end_parallel().await?;
         while self.session.busy() {
             let outcome = self.session.outcome().await?;
             self.handle_outcome(outcome)?;
@@ -336,6 +344,10 @@ impl<'a> Pipeline<'a> {
         let outcome = tokio::select! {
             biased;
             outcome = self.session.outcome(), if busy => outcome?,
+            ended = self.pool.next_event() => {
+                self.handle_pool_event(ended?);
+                return Ok(None);
+            }
             output = event => return Ok(Some(output)),
         };
         self.handle_outcome(outcome).map(|()| None)

@@ -18,7 +18,7 @@ const OUTDATED_MAX: usize = 100;
 const PLANS_MAX: usize = 20_000;
 
 /// How long the server keeps the plans of an apply worker's statements.
-const PLANNED_MAX: Duration = Duration::from_secs(10);
+pub(crate) const PLANNED_MAX: Duration = Duration::from_secs(10);
 
 /// The plans of an apply worker, indexed by plan number.
 pub(crate) struct PlanCache {

@@ -4,6 +4,9 @@ use synapsedb_core::change::{Change, OldTuple, Value};
 
 use super::element::Element;
 
+/// The smallest batch that is sent as arrays. For fewer rows, individual statements are cheaper.
+pub(crate) const BATCH_ROWS_MIN: usize = 4;
+
 /// Identifies a statement of a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Shape {

@@ -45,7 +45,7 @@ impl ApplyWorker<'_> {
     }
 
     async fn await_verdict(&mut self, lsn: Lsn, stamp: Option<Epoch>) -> ApplyResult<Verdict> {
-        self.runs.send(&mut self.pipeline).await?;
+        self.send_collected().await?;
         loop {
             let changed = self.recent.terms.changed();
             let verdict = self.recent.terms.verdict(&self.source.spool, lsn, stamp).await?;

@@ -1,8 +1,9 @@
-//! The apply worker of one origin. It chooses how each transaction is applied, keeps the three ways of applying in
+//! The apply worker of one origin. It chooses how each transaction is applied, keeps the four ways of applying in
 //! commit order, and recovers from failures.
 
 mod admission;
 mod copy;
+mod parallel;
 mod triggers;
 
 use std::sync::Arc;
@@ -20,7 +21,9 @@ use crate::failure::{ApplyError, ApplyResult, Failure};
 use crate::fast_path::FastPath;
 use crate::fast_path::streaming::is_unfinished;
 use crate::input::Input;
+use crate::parallel::Dispatcher;
 use crate::pipeline::{Pipeline, connect};
+use crate::read_waits::ReadWaits;
 use crate::row_by_row::{AttemptOutcome, Constraints, PlanAge, Resolver};
 use crate::runs::{Offer, RunWriter};
 use crate::source::Source;
@@ -33,9 +36,11 @@ const UNSENT_BYTES: usize = 64 << 10;
 pub(crate) struct ApplyWorker<'a> {
     recent: &'a Arc<RecentWrites>,
     source: &'a Source,
+    waits: &'a ReadWaits,
     pipeline: Pipeline<'a>,
     catalog: Catalog,
     runs: RunWriter,
+    parallel: Dispatcher,
     fast_path: FastPath,
     resolver: Resolver,
     triggers: DeferredTriggers,
@@ -45,7 +50,11 @@ pub(crate) struct ApplyWorker<'a> {
 
 impl<'a> ApplyWorker<'a> {
     /// Connects, acquires the replication origin and determines where to resume.
-    pub(crate) async fn start(recent: &'a Arc<RecentWrites>, source: &'a Source) -> Result<Self> {
+    pub(crate) async fn start(
+        recent: &'a Arc<RecentWrites>,
+        source: &'a Source,
+        waits: &'a ReadWaits,
+    ) -> Result<Self> {
         let mut session = connect::open_with_origin(recent, source).await?;
         let position = connect::resume_position(recent, source, &mut session).await?;
         recent.node.activity.lane_starts(source.origin);
@@ -53,9 +62,11 @@ impl<'a> ApplyWorker<'a> {
         let mut worker = Self {
             recent,
             source,
+            waits,
             pipeline: Pipeline::new(recent, source, session, Input::new(recent, source, position)),
             catalog: Catalog::new(check),
             runs: RunWriter::default(),
+            parallel: Dispatcher::default(),
             fast_path: FastPath::default(),
             resolver: Resolver::default(),
             triggers: DeferredTriggers::default(),
@@ -78,6 +89,7 @@ impl<'a> ApplyWorker<'a> {
         self.pipeline.session.query("deallocate all").await?;
         self.pipeline.plans.clear();
         self.runs.clear();
+        self.parallel.clear_statements();
         Ok(self.prepare().await?)
     }
 
@@ -90,9 +102,15 @@ impl<'a> ApplyWorker<'a> {
         &mut self.pipeline.retry_limit
     }
 
-    /// Sends the collected run, and waits until nothing is in flight.
+    /// Sends the run or the parallel group that is being collected. At most one of them exists.
+    async fn send_collected(&mut self) -> ApplyResult<()> {
+        self.parallel.send(&mut self.pipeline).await?;
+        self.runs.send(&mut self.pipeline).await
+    }
+
+    /// Sends the collected transactions, and waits until nothing is in flight.
     async fn flush(&mut self) -> ApplyResult<()> {
-        self.runs.send(&mut self.pipeline).await?;
+        self.send_collected().await?;
         self.pipeline.drain().await
     }
 
@@ -118,6 +136,12 @@ impl<'a> ApplyWorker<'a> {
     /// Applies a failed transaction row by row. A failed run is first repeated without groups, so that the failed
     /// transaction is the first that is not applied.
     async fn handle_failure(&mut self, failure: Failure) -> ApplyResult<()> {
+        if self.pipeline.is_parallel() {
+            tracing::debug!(origin = %self.source.origin, lsn = %failure.commit_lsn,
+                "falling back to serial apply: {}", failure.text());
+            self.parallel.fall_back(&mut self.pipeline);
+            return self.recover().await;
+        }
         let skipped = self.runs.last_skipped();
         let must_wait = failure.must_wait() && !self.pipeline.exceeds_retry_limit(&failure);
         if skipped > self.recent.node.applied.visible().get(self.source.origin)
@@ -148,6 +172,7 @@ impl<'a> ApplyWorker<'a> {
     async fn recover(&mut self) -> ApplyResult<()> {
         let unprepared = self.pipeline.abort().await?;
         self.runs.abort(&unprepared);
+        self.parallel.abort();
         self.fast_path = FastPath::default();
         let position =
             connect::resume_position(self.recent, self.source, &mut self.pipeline.session).await?;
@@ -176,6 +201,14 @@ impl<'a> ApplyWorker<'a> {
                 return self.apply_row_by_row(None).await;
             }
             return self.apply_row_by_row(Some(frame)).await;
+        }
+        if self.prefers_parallel(&frame, has_tables)
+            && Box::pin(self.offer_parallel(&frame)).await?
+        {
+            return Ok(());
+        }
+        if self.pipeline.is_parallel() {
+            self.flush().await?;
         }
         if has_tables {
             match self.runs.offer(&mut self.pipeline, &frame).await? {
@@ -233,12 +266,13 @@ impl<'a> ApplyWorker<'a> {
                 self.flush().await?;
                 self.resolver.retry(&mut self.pipeline, &mut self.catalog, retry).await?;
             }
+            self.pipeline.poll_pool().await?;
             self.pipeline.make_room().await?;
             if let Some(frame) = self.pipeline.input.feed().try_next()? {
                 return Ok(frame);
             }
-            // No further transaction is available, so the run is sent without waiting for more.
-            self.runs.send(&mut self.pipeline).await?;
+            // No further transaction is available, so the collected ones are sent without waiting for more.
+            self.send_collected().await?;
             self.let_transactions_gather().await?;
             let busy = self.pipeline.session.busy();
             tokio::select! {
@@ -247,6 +281,7 @@ impl<'a> ApplyWorker<'a> {
                     let outcome = outcome?;
                     self.pipeline.handle_outcome(outcome)?;
                 }
+                event = self.pipeline.pool.next_event() => self.pipeline.handle_pool_event(event?),
                 () = self.recent.retries.wait(self.source.origin),
                     if self.pipeline.input.is_between_transactions() => {}
                 frame = self.pipeline.input.feed().next() => {
