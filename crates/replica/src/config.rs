@@ -52,7 +52,7 @@ pub struct Config {
     pub apply_group_lock_timeout_ms: u64,
     /// The maximum number of sessions that prefetch pages for one apply worker; 0 disables prefetching.
     pub prefetch_sessions_max: usize,
-    /// The maximum number of parallel apply workers on this node, for all origins and databases. 0 disables parallel
+    /// The maximum number of parallel apply workers for each origin and database. 0 or 1 disables parallel
     /// apply. See decision 087.
     pub parallel_apply_workers_max: usize,
     /// For tests: uses parallel apply workers even without a backlog.
