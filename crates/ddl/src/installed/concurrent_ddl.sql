@@ -67,6 +67,12 @@ $own$;
 create or replace function synapsedb.changed_dependency(since timestamptz) returns text
 language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $changed$
 begin
+    -- own_dependencies() reads all of pg_depend.
+    if current_setting('transaction_isolation') not in ('repeatable read', 'serializable')
+        and not exists (select from synapsedb.renamed_object r where synapsedb.is_changed_since(r.xmin, null, since))
+    then
+        return null;
+    end if;
     return (
         with direct (class, object) as materialized (
             select distinct refclassid, coalesce((select typelem from pg_type
@@ -88,6 +94,9 @@ $changed$;
 create or replace function synapsedb.changed_default_privileges(since timestamptz) returns text
 language plpgsql set search_path = pg_catalog, pg_temp set jit = off as $changed$
 begin
+    if not exists (select from pg_default_acl a where synapsedb.is_changed_since(a.xmin, a.xmax, since)) then
+        return null;
+    end if;
     return (
         select format('the default privileges of role %s', a.defaclrole::regrole)
         from pg_default_acl a, synapsedb.own_dependencies() d, lateral (

@@ -13,7 +13,7 @@ $tell$;
 
 -- Puts a payload into the stream; returns its number. A sequential scan would make serializable transactions conflict.
 create or replace function synapsedb.tell_ddl(payload text) returns bigint language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $tell$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $tell$
 declare
     entry bigint;
     place tid;

@@ -96,7 +96,7 @@ create or replace function synapsedb.extension_precondition() returns text langu
 $sql$;
 
 create or replace function synapsedb.begin_script() returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $begin$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $begin$
 begin
     update synapsedb.extension_script set depth = depth + 1 where xid = pg_current_xact_id_if_assigned();
     if not found then
@@ -142,7 +142,7 @@ $end$;
 
 -- The statement's setting synapsedb.script_tables.
 create or replace function synapsedb.script_tables() returns text
-language sql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $tables$
+language sql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $tables$
     select nullif(synapsedb.relations_written_since(activity), '{}')::regclass[]::text from synapsedb.extension_script
     where xid = pg_current_xact_id()
 $tables$;

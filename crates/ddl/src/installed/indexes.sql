@@ -71,7 +71,7 @@ $copied$;
 -- Returns whether the current statement alters an invalid index, which the other nodes may not have. Raises an error if the
 -- statement makes another object depend on such an index.
 create or replace function synapsedb.check_invalid_indexes(tag text) returns boolean
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $check$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $check$
 declare
     command record;
     invalid regclass;

@@ -111,7 +111,8 @@ $all$;
 
 -- Checks the relations that have been created since this session's last check.
 create or replace function synapsedb.capture_new_relations() returns boolean language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set plan_cache_mode = force_generic_plan as $new$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set plan_cache_mode = force_generic_plan
+set jit = off as $new$
 declare
     checked constant oid := coalesce(nullif(current_setting('synapsedb.checked_oid', true), ''), '16383');
     newest oid;

@@ -17,9 +17,11 @@ $set$;
 -- Sets REPLICA IDENTITY FULL on a table without a usable primary key. It does the same if the table has a key but the
 -- user has chosen another index, because the other nodes find rows by the key. Without a key, another index is not
 -- enough if the table has generated or identity columns, whose updates need the old row. The cached plans date from
--- when the catalogs were small, and must not scan them in a migration of thousands of tables.
+-- when the catalogs were small, and must not scan them in a migration of thousands of tables. The cost of a
+-- disabled but unavoidable scan would trigger JIT compilation.
 create or replace function synapsedb.identify_table(relation oid) returns void
-language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $identify$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off
+set jit = off as $identify$
 declare
     described record;
     key record;

@@ -223,6 +223,29 @@ async fn readers_drains_and_votes_interrupt_batching() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn ddl_neither_compiles_queries_nor_scans_all_dependencies_after_a_rename() {
+    const SCANS: &str = "select pg_stat_get_xact_numscans('pg_depend'::regclass)";
+    let cluster = crate::shared().await;
+    let session = cluster.node(1).agent_server().session().await;
+    let run = async |sql: &str| session.rows(sql).await.expect(sql);
+    run("set jit = on; set application_name = migration; create schema ddl_cost").await;
+    // A concurrent test can rename an object too.
+    eventually("the check before the commit scans nothing", NOTICED, async || {
+        run("alter schema ddl_cost rename to ddl_costs; alter schema ddl_costs rename to ddl_cost")
+            .await;
+        run("begin; create table ddl_cost.keyless (n int)").await;
+        let before = run(SCANS).await;
+        run("set constraints all immediate").await;
+        let after = run(SCANS).await;
+        run("rollback").await;
+        (before == after).then_some(()).ok_or_else(|| format!("{before:?}, then {after:?}"))
+    })
+    .await;
+    assert_eq!(run("select pg_read_file('/proc/self/maps') ~ 'llvmjit'").await, ["f"]);
+    run("drop schema ddl_cost").await;
+}
+
 async fn pass_token(writer: &Session, reader: &Session) {
     let token = writer.rows("show synapsedb.token").await.unwrap().concat();
     reader.rows(&format!("set synapsedb.token = '{token}'")).await.unwrap();

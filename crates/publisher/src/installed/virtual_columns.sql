@@ -14,7 +14,8 @@ end
 $refuse$;
 
 create or replace function synapsedb.check_virtual_columns() returns event_trigger
-language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $check$
+language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off
+set jit = off as $check$
 declare
     affected record;
 begin

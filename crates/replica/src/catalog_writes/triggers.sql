@@ -22,7 +22,7 @@ $insert$;
 -- No command changes whether a trigger is internal, or the firing mode of a view's trigger.
 create or replace function synapsedb.update_trigger(id oid, is_internal boolean default null,
     mode "char" default null) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $update$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $update$
 begin
     update pg_trigger set tgisinternal = coalesce(is_internal, tgisinternal), tgenabled = coalesce(mode, tgenabled)
     where oid = id;
@@ -31,7 +31,7 @@ $update$;
 
 -- DROP TRIGGER would block the table's readers.
 create or replace function synapsedb.delete_trigger(id oid) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $delete$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $delete$
 begin
     delete from pg_depend where (classid, objid) = ('pg_trigger'::regclass, id);
     delete from pg_trigger where oid = id;

@@ -238,7 +238,8 @@ $object$;
 -- The same as a JSON object of strings. Printing a query or an expression locks its tables, in some cases until the end of
 -- the transaction, so the subtransaction is rolled back to release the locks. The plans must suit catalogs of any size.
 create or replace function synapsedb.object_definition(class oid, object oid) returns jsonb
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set plan_cache_mode = force_generic_plan as $definition$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set plan_cache_mode = force_generic_plan
+set jit = off as $definition$
 declare
     definition jsonb;
 begin
@@ -258,7 +259,7 @@ $definition$;
 
 -- The same with the owner, the comment, and the privileges unless they are the default.
 create or replace function synapsedb.full_definition(o synapsedb.schema_object) returns jsonb
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $full$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $full$
 begin
     return synapsedb.object_definition(o.class, o.object) || jsonb_strip_nulls(jsonb_build_object(
         'owner', synapsedb.role_label(o.owner),

@@ -58,7 +58,7 @@ $above$;
 
 -- Records the current run of a sequence.
 create or replace function synapsedb.note_run(sequence oid, creator integer, low bigint, high bigint, watch bigint) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $run$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $run$
 begin
     insert into synapsedb.sequence as k (sequence, anchor, increment, creator, low, high, watch)
         select s.seqrelid, s.seqstart, s.seqincrement, note_run.creator, note_run.low, note_run.high, note_run.watch
@@ -164,7 +164,7 @@ $look$;
 
 -- Executes a plan of core::sequence, unless the sequence has changed since the agent read it.
 create or replace function synapsedb.execute_sequence_plan(target oid, plan jsonb) returns boolean
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $plan$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $plan$
 declare
     names text[];
     moved bigint;
