@@ -85,6 +85,7 @@ QUICK_TESTS=(
     join::a_node_whose_spool_is_lost_is_reseeded
     migrations::files_are_planned_applied_once_and_resumed_after_errors
     operations::an_attached_server_is_restarted_and_restored_with_the_operators_commands
+    parallel_apply::histories::transactions_commit_in_order_whichever_runs_first
     raft::another_leader_is_elected_and_the_old_one_follows
     router::writes_go_to_one_node_and_reads_to_any
     rows::the_later_write_of_one_row_wins_everywhere

@@ -79,6 +79,7 @@ mod operations;
 mod orphans;
 mod outages;
 mod outcome;
+mod parallel_apply;
 mod policies;
 mod prefetch;
 mod prepared_operations;
