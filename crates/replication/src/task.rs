@@ -125,7 +125,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     loops.spawn(fetchers(recent.clone(), stop.clone()));
     loops.spawn(generations(recent.clone(), stop.clone()));
     loops.spawn(pending_ddl(recent.clone(), stop.clone()));
-    loops.spawn(durability::monitor::run(durability.clone(), stop.clone()));
+    loops.spawn(durability::monitor::run(durability.clone(), recent.clone(), stop.clone()));
     loops.spawn(foreign_keys::run(recent.clone(), stop.clone()));
     loops.spawn(recent::maintenance::run(recent.clone(), stop.clone()));
     loops.spawn(parts.two_phase.clone().run(stop.clone()));

@@ -10,8 +10,10 @@ use anyhow::Result;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
+use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::{POLL_TIMEOUT, timing};
 
 use super::api::DurabilityBody;
@@ -36,13 +38,17 @@ const UNWAITED_AFTER_MS: u64 = 1_000;
 ///
 /// # Errors
 /// None: a broken session is reopened.
-pub async fn run(durability: Arc<Durability>, stop: Shutdown) -> Result<()> {
+pub async fn run(
+    durability: Arc<Durability>,
+    recent: Arc<RecentWrites>,
+    stop: Shutdown,
+) -> Result<()> {
     let mut backoff = timing::backoff(&durability.node.config);
     while !stop.is_cancelled() {
         durability.node.postgres.wait_ready(&stop).await;
         let ended = tokio::select! {
             () = stop.cancelled() => break,
-            ended = Monitor::watch(&durability, &mut backoff) => ended,
+            ended = Monitor::watch(&durability, &recent, &mut backoff) => ended,
         };
         let Err(error) = ended;
         tracing::debug!("reopening the durability monitor's session: {error:#}");
@@ -71,6 +77,7 @@ struct Candidate {
 impl<'a> Monitor<'a> {
     async fn watch(
         durability: &'a Durability,
+        recent: &RecentWrites,
         backoff: &mut synapsedb_core::backoff::Backoff,
     ) -> Result<Infallible> {
         // Until the stream has started, nothing would release the commits.
@@ -99,7 +106,7 @@ impl<'a> Monitor<'a> {
                     looked_at_settings.is_none_or(|at| !durability.node.writes.was_before(at)),
                 );
             }
-            monitor.show().await?;
+            monitor.show(recent).await?;
             tick::rest(LOOK).await;
         }
     }
@@ -207,7 +214,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// Publishes the state in the metrics and in `synapsedb.durability()`.
-    async fn show(&mut self) -> Result<()> {
+    async fn show(&mut self, recent: &RecentWrites) -> Result<()> {
         let status = self.durability.status();
         self.durability.metrics.show(&status);
         let row = shown(&status);
@@ -220,12 +227,20 @@ impl<'a> Monitor<'a> {
         let since_ms = status.since_ms.map(|ms| ms as f64);
         let needed = i32::try_from(status.members_needed).unwrap_or(i32::MAX);
         let waiting = i32::try_from(status.waiting_sessions).unwrap_or(i32::MAX);
-        self.client
-            .query_again(
+        let xid: i64 = self
+            .client
+            .query_one_again(
                 include_str!("sql/store_durability.sql"),
                 &[&status.class, &status.state, &since_ms, &needed, &waiting, &members],
             )
-            .await?;
+            .await?
+            .get(0);
+        // Like a probe, this frequent commit must not make a position wait for a WAL flush.
+        let commit =
+            self.client.query_one_again(include_str!("sql/commit_time.sql"), &[&xid]).await?;
+        if let Some(unix_us) = commit.get::<_, Option<i64>>(0) {
+            recent.own_commits.note_probe(xid as u32, Timestamp::from_unix_us(unix_us));
+        }
         self.written = Some((Instant::now(), row));
         Ok(())
     }
