@@ -70,6 +70,9 @@ impl Host {
     }
 }
 
+/// The PostgreSQL binaries that have the host's disk latency.
+const DELAYED_PROGRAMS: [&str; 2] = ["postgres", "pg_basebackup"];
+
 /// Creates a directory of PostgreSQL's binaries whose server has disk latency. The agent clears the environment of its
 /// server, so a script sets it.
 fn wrap_postgres(directory: &Path, latency: &Latency) -> Result<()> {
@@ -77,14 +80,20 @@ fn wrap_postgres(directory: &Path, latency: &Latency) -> Result<()> {
     fs::create_dir(directory)?;
     for entry in fs::read_dir(&real)? {
         let entry = entry?;
-        if entry.file_name() != "postgres" {
+        if DELAYED_PROGRAMS.iter().all(|name| entry.file_name() != *name) {
             symlink(entry.path(), directory.join(entry.file_name()))?;
         }
     }
     let variables =
         latency.environment().map(|(name, value)| format!("{name}='{value}'")).join(" ");
-    let script = directory.join("postgres");
     let real = real.display();
-    fs::write(&script, format!("#!/bin/sh\nexport {variables}\nexec '{real}/postgres' \"$@\"\n"))?;
-    Ok(fs::set_permissions(script, fs::Permissions::from_mode(0o755))?)
+    for name in DELAYED_PROGRAMS {
+        let script = directory.join(name);
+        fs::write(
+            &script,
+            format!("#!/bin/sh\nexport {variables}\nexec '{real}/{name}' \"$@\"\n"),
+        )?;
+        fs::set_permissions(script, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(())
 }
