@@ -65,13 +65,14 @@ impl ReadWaits {
 
 async fn sample(node: &ThisNode, origin: NodeId, is_behind: bool) -> Result<ReadSample> {
     let (apply, prefetch) = query(node, origin).await?;
-    if !(apply && is_behind) {
-        return Ok(if apply || prefetch { ReadSample::Reads } else { ReadSample::NoReads });
+    // If several parallel apply workers are reading, one session would fall behind again.
+    if !(apply > 1 || apply > 0 && is_behind) {
+        return Ok(if apply > 0 || prefetch { ReadSample::Reads } else { ReadSample::NoReads });
     }
     let mut misses = 0;
     for _ in 0..CONFIRMATIONS {
         tokio::time::sleep(CONFIRMATION_PAUSE).await;
-        misses += usize::from(!query(node, origin).await?.0);
+        misses += usize::from(query(node, origin).await?.0 == 0);
         if misses > 1 {
             return Ok(ReadSample::Reads);
         }
@@ -79,11 +80,11 @@ async fn sample(node: &ThisNode, origin: NodeId, is_behind: bool) -> Result<Read
     Ok(ReadSample::ApplyDelayed)
 }
 
-/// Whether an apply session and whether a prefetch session is reading. Also updates the budget of extra sessions.
-async fn query(node: &ThisNode, origin: NodeId) -> Result<(bool, bool)> {
+/// How many apply sessions are reading, and whether a prefetch session is. Also updates the budget of extra sessions.
+async fn query(node: &ThisNode, origin: NodeId) -> Result<(usize, bool)> {
     let (client, origin) = (node.shared_sql().await?, origin.to_string());
     let row = client.query_one_again(include_str!("sql/read_waits.sql"), &[&origin]).await?;
     let count = |column: usize| usize::try_from(row.get::<_, i64>(column));
     node.scope.server.extra_sessions.resize(count(2)?, count(3)?);
-    Ok((row.get(0), row.get(1)))
+    Ok((count(0)?, row.get(1)))
 }
