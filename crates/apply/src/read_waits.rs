@@ -19,12 +19,21 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// All but one of this many further queries must therefore see a read.
 const CONFIRMATIONS: usize = 4;
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(10);
+/// How long prefetching, which needs less CPU time than parallel apply, may take to open its first sessions.
+const HEAD_START: Duration = Duration::from_millis(200);
 
 /// Whether the transactions of one origin need pages that are not cached.
 #[derive(Default)]
 pub(crate) struct ReadWaits {
     delay_apply: AtomicBool,
     is_cold: watch::Sender<bool>,
+}
+
+/// Counts the sessions of one origin at one instant.
+struct Activity {
+    apply_reading: usize,
+    prefetch_reading: usize,
+    prefetch_busy: usize,
 }
 
 impl ReadWaits {
@@ -42,6 +51,8 @@ impl ReadWaits {
     pub(crate) async fn monitor(&self, node: &ThisNode, source: &Source) -> Infallible {
         let (mut detector, mut tail) = (ReadDetector::default(), source.spool.tail_watch());
         let applied = || node.applied.with_visible(|visible| visible.get(source.origin));
+        // Whether apply was delayed again after prefetching had started.
+        let mut persists = false;
         loop {
             if !*self.is_cold.borrow() {
                 drop(tail.wait_for(|received| *received > applied()).await);
@@ -49,30 +60,44 @@ impl ReadWaits {
             let received = *tail.borrow();
             rest(INTERVAL).await;
             let is_behind = applied() < received;
+            let was_cold = *self.is_cold.borrow();
             if detector.needs_sample(lease_clock_ms(), is_behind) {
                 let sample = sample(node, source.origin, is_behind).await.unwrap_or_else(|error| {
                     tracing::debug!("could not check whether apply waits for reads: {error:#}");
                     ReadSample::NoReads
                 });
                 detector.record(lease_clock_ms(), sample);
+                persists = was_cold && (persists || sample == ReadSample::ApplyDelayed);
             }
             let now_ms = lease_clock_ms();
-            self.delay_apply.store(detector.is_delayed(now_ms), Ordering::Relaxed);
+            self.delay_apply.store(persists && detector.is_delayed(now_ms), Ordering::Relaxed);
             self.is_cold.send_replace(detector.is_cold(now_ms));
+            if !was_cold && detector.is_cold(now_ms) {
+                rest(HEAD_START).await;
+            }
         }
     }
 }
 
+impl Activity {
+    /// Whether apply reads pages that prefetching is not about to load. Parallel apply workers that have caught up
+    /// read each page as early as prefetching does, so their number then proves nothing.
+    fn has_uncovered_reads(&self, is_behind: bool) -> bool {
+        self.apply_reading > self.prefetch_busy && (is_behind || self.prefetch_busy == 0)
+    }
+}
+
 async fn sample(node: &ThisNode, origin: NodeId, is_behind: bool) -> Result<ReadSample> {
-    let (apply, prefetch) = query(node, origin).await?;
+    let first = query(node, origin).await?;
     // If several parallel apply workers are reading, one session would fall behind again.
-    if !(apply > 1 || apply > 0 && is_behind) {
-        return Ok(if apply > 0 || prefetch { ReadSample::Reads } else { ReadSample::NoReads });
+    if !(first.has_uncovered_reads(is_behind) && (is_behind || first.apply_reading > 1)) {
+        let has_reads = first.apply_reading + first.prefetch_reading > 0;
+        return Ok(if has_reads { ReadSample::Reads } else { ReadSample::NoReads });
     }
     let mut misses = 0;
     for _ in 0..CONFIRMATIONS {
         tokio::time::sleep(CONFIRMATION_PAUSE).await;
-        misses += usize::from(query(node, origin).await?.0 == 0);
+        misses += usize::from(!query(node, origin).await?.has_uncovered_reads(is_behind));
         if misses > 1 {
             return Ok(ReadSample::Reads);
         }
@@ -80,11 +105,11 @@ async fn sample(node: &ThisNode, origin: NodeId, is_behind: bool) -> Result<Read
     Ok(ReadSample::ApplyDelayed)
 }
 
-/// How many apply sessions are reading, and whether a prefetch session is. Also updates the budget of extra sessions.
-async fn query(node: &ThisNode, origin: NodeId) -> Result<(usize, bool)> {
+/// Also updates the budget of extra sessions.
+async fn query(node: &ThisNode, origin: NodeId) -> Result<Activity> {
     let (client, origin) = (node.shared_sql().await?, origin.to_string());
     let row = client.query_one_again(include_str!("sql/read_waits.sql"), &[&origin]).await?;
     let count = |column: usize| usize::try_from(row.get::<_, i64>(column));
-    node.scope.server.extra_sessions.resize(count(2)?, count(3)?);
-    Ok((count(0)?, row.get(1)))
+    node.scope.server.extra_sessions.resize(count(3)?, count(4)?);
+    Ok(Activity { apply_reading: count(0)?, prefetch_reading: count(1)?, prefetch_busy: count(2)? })
 }

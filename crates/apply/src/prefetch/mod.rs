@@ -25,7 +25,7 @@ use lookahead::Lookahead;
 use pool::Pool;
 
 /// How often the spool is read. Meanwhile, keys accumulate for batches.
-const READ_INTERVAL: Duration = Duration::from_millis(20);
+const READ_INTERVAL: Duration = Duration::from_millis(40);
 /// The pause after the spool or the catalog could not be read.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 

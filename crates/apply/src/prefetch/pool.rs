@@ -20,6 +20,8 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 /// The pause before further logins after one has failed.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+/// The limit on concurrent logins, which would otherwise take the CPU time that the first lookups need.
+const LOGINS_MAX: usize = 4;
 
 /// The prefetch sessions of one origin. Dropping the pool closes them.
 pub(super) struct Pool<'a> {
@@ -67,7 +69,7 @@ impl<'a> Pool<'a> {
         }
         let room = node.config.prefetch_sessions_max.saturating_sub(self.running.len());
         while now >= self.next_login
-            && self.opening.len() < queue.len().min(room)
+            && self.opening.len() < queue.len().min(room).min(LOGINS_MAX)
             && let Some(permit) = budget.try_reserve(Use::Prefetch)
         {
             self.opening.spawn(Connection::open(self.recent.clone(), self.origin, permit));
