@@ -47,12 +47,13 @@ impl ReadWaits {
         drop(self.is_cold.subscribe().wait_for(|current| *current == is_cold).await);
     }
 
-    /// Keeps the state current.
+    /// Keeps the state current, unless both prefetching and parallel apply are disabled.
     pub(crate) async fn monitor(&self, node: &ThisNode, source: &Source) -> Infallible {
+        if node.config.prefetch_sessions_max == 0 && node.config.parallel_apply_workers_max <= 1 {
+            return std::future::pending().await;
+        }
         let (mut detector, mut tail) = (ReadDetector::default(), source.spool.tail_watch());
         let applied = || node.applied.with_visible(|visible| visible.get(source.origin));
-        // Whether apply was delayed again after prefetching had started.
-        let mut persists = false;
         loop {
             if !*self.is_cold.borrow() {
                 drop(tail.wait_for(|received| *received > applied()).await);
@@ -67,10 +68,9 @@ impl ReadWaits {
                     ReadSample::NoReads
                 });
                 detector.record(lease_clock_ms(), sample);
-                persists = was_cold && (persists || sample == ReadSample::ApplyDelayed);
             }
             let now_ms = lease_clock_ms();
-            self.delay_apply.store(persists && detector.is_delayed(now_ms), Ordering::Relaxed);
+            self.delay_apply.store(detector.is_delayed(now_ms), Ordering::Relaxed);
             self.is_cold.send_replace(detector.is_cold(now_ms));
             if !was_cold && detector.is_cold(now_ms) {
                 rest(HEAD_START).await;

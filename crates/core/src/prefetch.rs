@@ -14,7 +14,7 @@ const RESAMPLE_MS: u64 = 1_000;
 const FRAMES_IN_FLIGHT: u64 = 32;
 
 /// The commit LSN of a transaction, and the number of one of its frames.
-type FramePosition = (Lsn, u64);
+pub type FramePosition = (Lsn, u64);
 
 /// What the sessions of one origin were doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,9 @@ impl ReadDetector {
     pub fn record(&mut self, now_ms: u64, sample: ReadSample) {
         match sample {
             ReadSample::ApplyDelayed => {
-                self.delayed_until_ms = now_ms + DELAYED_MS;
+                if self.is_cold(now_ms) {
+                    self.delayed_until_ms = now_ms + DELAYED_MS;
+                }
                 self.cold_until_ms = now_ms + COLD_MS;
             }
             ReadSample::Reads if self.is_cold(now_ms) => self.cold_until_ms = now_ms + COLD_MS,
@@ -54,7 +56,7 @@ impl ReadDetector {
         }
     }
 
-    /// Whether reads have recently delayed apply, despite any prefetching.
+    /// Whether reads have recently delayed apply again, after the delay that started prefetching.
     pub fn is_delayed(&self, now_ms: u64) -> bool {
         now_ms < self.delayed_until_ms
     }
@@ -140,7 +142,9 @@ mod tests {
         detector.record(0, ReadSample::NoReads);
         assert!(!detector.is_cold(0) && !detector.needs_sample(500, true));
         detector.record(1_000, ReadSample::ApplyDelayed);
-        assert!(detector.is_delayed(1_000) && detector.needs_sample(1_200, false));
+        assert!(!detector.is_delayed(1_000) && detector.needs_sample(1_200, false));
+        detector.record(1_400, ReadSample::ApplyDelayed);
+        assert!(detector.is_delayed(1_400));
         detector.record(5_000, ReadSample::Reads);
         assert!(detector.is_cold(9_000) && !detector.is_delayed(9_000));
         assert!(!detector.is_cold(10_000) && !detector.needs_sample(10_000, false));

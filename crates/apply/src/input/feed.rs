@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_replica::this_node::progress::{AppliedPositions, FramePosition};
+use synapsedb_core::prefetch::FramePosition;
+use synapsedb_replica::this_node::progress::AppliedPositions;
 use synapsedb_spool::{Frame, Reader};
 
 /// The frames of one origin, in order.

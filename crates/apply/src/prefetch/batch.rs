@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, BytesMut};
 use synapsedb_core::change::Value;
-use synapsedb_replica::this_node::progress::FramePosition;
+use synapsedb_core::prefetch::FramePosition;
 use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 
 use super::lookup::Lookup;

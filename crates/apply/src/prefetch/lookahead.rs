@@ -2,10 +2,9 @@
 
 use anyhow::Result;
 use synapsedb_core::change::OldTuple;
-use synapsedb_core::prefetch::{ApplyPosition, Window};
+use synapsedb_core::prefetch::{ApplyPosition, FramePosition, Window};
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_replica::recent::{RecentWrites, relation_id};
-use synapsedb_replica::this_node::progress::FramePosition;
 use synapsedb_spool::{Frame, Piece, Reader};
 
 use super::batch::{Queue, enqueue};

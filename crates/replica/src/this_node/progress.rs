@@ -7,6 +7,7 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::prefetch::FramePosition;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use tokio::sync::watch;
@@ -15,9 +16,6 @@ use super::ThisNode;
 use super::last_ddl::LastDdl;
 use super::origin::parse_origin_in;
 use crate::queries;
-
-/// The commit LSN of a transaction, and the number of one of its frames.
-pub type FramePosition = (Lsn, u64);
 
 /// The applied version vectors, shared by the apply workers. Entries are commit LSNs of the origin.
 #[derive(Clone, Default)]
