@@ -1,17 +1,19 @@
 //! Rolls back the idle transactions that would otherwise keep all writers on a slow disk.
 //!
+//! Nothing is rolled back while a working or a prepared transaction also blocks the switchover.
 //! The switchover still waits until the routers have no open transaction, so none can commit after it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures_util::future::try_join_all;
 use synapsedb_core::ids::NodeId;
 
 use super::Switchover;
 
-/// Takes the primary, and rolls back the idle transactions of the agent's clients there.
-const ROLL_BACK: &str = "switchover.roll_back_idle";
+/// Takes the primary, and returns the process IDs that run the transactions of the agent's clients there.
+const WRITERS: &str = "switchover.writers";
 /// Takes process IDs of the agent's server, and terminates the idle ones.
 const TERMINATE: &str = "switchover.terminate_idle";
 /// How long a transaction may wait for its client.
@@ -20,8 +22,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn serve(shared: &Arc<Switchover>) {
-    shared.peers.serve_json(ROLL_BACK, shared, async |this, _, primary| {
-        this.roll_back_idle_here(primary).await.map_err(|error| format!("{error:#}"))
+    shared.peers.serve_json(WRITERS, shared, async |this, _, primary| {
+        Ok(this.router.writer_pids(primary).await)
     });
     shared.peers.serve_json(TERMINATE, shared, async |this, _, pids| {
         this.terminate_idle(pids).await.map_err(|error| format!("{error:#}"))
@@ -33,20 +35,20 @@ impl Switchover {
     pub(super) async fn roll_back_idle(&self, primary: NodeId) -> Result<()> {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (own, others) = tokio::join!(
-                self.roll_back_idle_here(primary),
-                self.count_at_others(ROLL_BACK, &primary, TIMEOUT)
-            );
-            if let Err(error) = own.and(others) {
+            if let Err(error) = self.roll_back_idle_once(primary).await {
                 tracing::debug!("could not roll back idle transactions: {error:#}");
             }
         }
     }
 
-    async fn roll_back_idle_here(&self, primary: NodeId) -> Result<u64> {
-        let pids: Vec<i64> =
-            self.router.writer_pids(primary).await.into_iter().map(i64::from).collect();
-        if pids.is_empty() {
+    async fn roll_back_idle_once(&self, primary: NodeId) -> Result<u64> {
+        let view = self.gossip.view();
+        let others = self.peers.others().into_iter().filter(|node| view.may_be_running(*node));
+        let calls =
+            others.map(|node| self.peers.call_json::<Vec<i64>>(node, WRITERS, &primary, TIMEOUT));
+        let mut pids = try_join_all(calls).await?.concat();
+        pids.extend(self.router.writer_pids(primary).await.into_iter().map(i64::from));
+        if pids.is_empty() || self.prepared_at(primary).await? > 0 {
             Ok(0)
         } else if primary == self.me {
             self.terminate_idle(pids).await

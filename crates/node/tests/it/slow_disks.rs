@@ -30,6 +30,25 @@ async fn becomes_primary(cluster: &Cluster, node: u64) {
     .await;
 }
 
+/// Slows the primary's disk during a long statement, which blocks the switchover. No transaction may be rolled back.
+async fn slow_down_during_a_long_statement(hosts: &HostCluster, primary: u8) {
+    const RUNNING: &str =
+        "from pg_stat_activity where wait_event = 'PgSleep' and query ~ 'sleep.600'";
+    let (session, server) = (hosts.write_endpoint(primary).session().await, hosts.server(primary));
+    let observer = async {
+        let count = format!("select count(*) {RUNNING}");
+        eventually("the statement runs", NOTICED, async || server.shows(&count, &["1"]).await)
+            .await;
+        hosts.set_sync_latency(primary, SLOW);
+        prints(hosts, primary % 3 + 1, "history", "switching over from node").await;
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert!(!hosts.log(primary).contains("that blocked the switchover"));
+        server.rows(&format!("select pg_cancel_backend(pid) {RUNNING}")).await;
+    };
+    let (result, ()) = tokio::join!(session.rows("select pg_sleep(600)"), observer);
+    assert_eq!(result.unwrap_err().code().map(|code| code.code()), Some("57014"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_primary_switches_over_once_and_rolls_back_only_idle_transactions() {
     let Some(hosts) = crate::hosts(3) else { return };
@@ -64,7 +83,7 @@ async fn a_slow_primary_switches_over_once_and_rolls_back_only_idle_transactions
         commits
     };
     let faults = async {
-        hosts.set_sync_latency(old, SLOW);
+        slow_down_during_a_long_statement(&hosts, old).await;
         prints(&hosts, other, "history", "became the primary through a switchover").await;
         prints(&hosts, other, "status", "its disk is slow").await;
         let new = hosts.primary(other).await;
