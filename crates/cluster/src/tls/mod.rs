@@ -119,6 +119,8 @@ struct TlsState {
     http_acceptor: TlsAcceptor,
     authorities: Arc<RootCertStore>,
     expires_at: SystemTime,
+    /// Whether other agents accept the certificate from a client. A single node works without that.
+    permits_client_auth: bool,
 }
 
 impl std::fmt::Debug for Handle {
@@ -134,6 +136,9 @@ impl std::fmt::Debug for Handle {
 /// expired, not yet valid, or without its key. The text names the file and says what to do.
 pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
     let state = read(config, identity)?;
+    if !state.permits_client_auth {
+        tracing::warn!("{}", lacks_client_auth(&config.certificate));
+    }
     let reloading = parking_lot::Mutex::default();
     Ok(Handle {
         cluster_id: identity.cluster_id,
@@ -159,6 +164,8 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
     };
     let only_members =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()?;
+    let permits_client_auth =
+        only_members.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).is_ok();
     let mut mutual = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(only_members)
@@ -185,7 +192,16 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
         http_acceptor: TlsAcceptor::from(Arc::new(http)),
         authorities: roots,
         expires_at,
+        permits_client_auth,
     })
+}
+
+fn lacks_client_auth(certificate: &Path) -> String {
+    format!(
+        "the certificate {} does not permit client authentication, so other nodes reject it; obtain one with the \
+         extended key usages serverAuth and clientAuth",
+        certificate.display()
+    )
 }
 
 impl Handle {
@@ -228,6 +244,10 @@ impl Handle {
     pub fn reload(&self) -> Result<()> {
         let _reloading = self.source.reloading.lock();
         let state = read(&self.source.config, &self.source.identity)?;
+        ensure!(
+            state.permits_client_auth || !self.current.load().permits_client_auth,
+            lacks_client_auth(&self.source.config.certificate)
+        );
         self.authorities.store(Arc::clone(&state.authorities));
         self.current.store(Arc::new(state));
         Ok(())

@@ -4,11 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use rcgen::{CertificateSigningRequestParams, KeyPair, SanType};
-use rustls::pki_types::UnixTime;
-use rustls::server::WebPkiClientVerifier;
 
 use super::authority::{self, Authority, PRIVATE, PUBLIC, Validity};
-use super::{Certificate, Config, authorities, provider, read, read_certificates};
+use super::{Certificate, Config, lacks_client_auth, read};
 use crate::identity::Identity;
 use crate::os::files::write_atomic;
 
@@ -51,13 +49,8 @@ pub fn sign(authority: &Authority, file: &Path, valid_days: u32) -> Result<Strin
 pub fn install(config: &Config, identity: &Identity, host: &str, file: &Path) -> Result<()> {
     let name = file.display();
     let covers_host = Certificate::read(file)?.covers(host);
-    read(&Config { certificate: file.to_owned(), ..config.clone() }, identity)?;
+    let state = read(&Config { certificate: file.to_owned(), ..config.clone() }, identity)?;
     ensure!(covers_host, "the certificate {name} lacks the subject alternative name {host}");
-    let chain = read_certificates(file)?;
-    let (leaf, intermediates) = chain.split_first().context("the file has no certificate")?;
-    WebPkiClientVerifier::builder_with_provider(authorities(&config.ca)?, provider())
-        .build()?
-        .verify_client_cert(leaf, intermediates, UnixTime::now())
-        .with_context(|| format!("the certificate {name} does not permit client authentication"))?;
+    ensure!(state.permits_client_auth, lacks_client_auth(file));
     write_atomic(&config.certificate, authority::read_text(file)?.as_bytes(), PUBLIC)
 }

@@ -168,6 +168,21 @@ fn renewal_replaces_only_a_certificate_of_the_local_ca_and_preserves_its_names()
 }
 
 #[test]
+fn a_reload_rejects_a_certificate_without_client_authentication() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    let handle = renew_and_load(&config, &identity, &directory).unwrap();
+    let names = Certificate::read(&config.certificate).unwrap().names();
+    let mut params = authority::node_parameters(names).unwrap();
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+    let ca_key = authority::read_key_pair(&directory.0.join("ca.key")).unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_pem(&contents(&config)[2], ca_key).unwrap();
+    let key = authority::read_key_pair(&config.key).unwrap();
+    std::fs::write(&config.certificate, params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+    assert!(handle.reload().unwrap_err().to_string().contains("clientAuth"));
+}
+
+#[test]
 fn rotation_survives_a_crash_between_certificate_and_key_and_retains_external_cas() {
     let root = tempfile::tempdir().unwrap();
     let (config, identity, directory) = expired_node(root.path());
