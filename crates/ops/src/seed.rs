@@ -143,6 +143,7 @@ async fn start_copy(
             progress.report(&what);
             let report = |text: &str| progress.report(&format!("{what}: {text}"));
             tokio::task::block_in_place(|| copy::base_backup(config, &plan.server, report))?;
+            inherit_settings(plan, config, progress)?;
             if plan.config.postgres.mode == postgres::Mode::Attached {
                 // The server keeps its own file, and the source's would override the private server's addresses.
                 std::fs::write(config.data_dir.join("postgresql.auto.conf"), "")?;
@@ -167,11 +168,26 @@ async fn start_copy(
         }
         Some(backup) => {
             let server = restore::replay(backup, config, progress).await?;
-            tokio::task::block_in_place(|| copy::inherit_settings(config, &plan.server))?;
+            inherit_settings(plan, config, progress)?;
             server
         }
     };
     Ok((server, omitted > 0))
+}
+
+fn inherit_settings(
+    plan: &Plan<'_>,
+    config: &postgres::Config,
+    progress: &mut dyn Progress,
+) -> Result<()> {
+    let own = &plan.config.postgres;
+    // An attached server keeps its files, and tls.required overrides the source's TLS settings.
+    let warn = |text: &str| {
+        if own.mode == postgres::Mode::Managed && !plan.config.tls.required {
+            progress.warn(text);
+        }
+    };
+    tokio::task::block_in_place(|| copy::inherit_settings(config, &plan.server, warn))
 }
 
 /// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.

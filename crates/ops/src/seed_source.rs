@@ -65,7 +65,8 @@ impl Seeding<'_> {
         let (config, state) = (AgentConfig::of_node(&cluster.node_dir(id))?, agents.state()?);
         let member = state.active(source).context("the source node is no longer active")?;
         let (link, workspace) = (Link::open(self, &config)?, Workspace::of(&config));
-        let details = link.details(self, &config)?;
+        let details =
+            link.details(self).with_context(|| format!("could not query node {source}"))?;
         let stored = self
             .backup
             .as_ref()
@@ -135,15 +136,12 @@ impl Link {
         }
     }
 
-    fn details(&self, seeding: &Seeding<'_>, config: &AgentConfig) -> Result<SourceDetails> {
+    fn details(&self, seeding: &Seeding<'_>) -> Result<SourceDetails> {
         let earlier = seeding.earlier.map(|earlier| (seeding.identity.node, earlier.last));
         match (self, earlier) {
             (Self::Local(source), _) => SourceDetails::read(source, earlier),
             (Self::Remote(source), Some((_, incarnation))) => source.details(incarnation),
-            // An older source might not provide its password. The token contains that of the token's source.
-            (Self::Remote(source), None) => source
-                .details(seeding.identity.incarnation)
-                .or_else(|_| SourceDetails::read(config, None)),
+            (Self::Remote(source), None) => source.details(seeding.identity.incarnation),
         }
     }
 

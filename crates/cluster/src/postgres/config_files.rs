@@ -37,8 +37,14 @@ const SOURCE_SETTINGS: [&str; 15] = [
 ];
 /// In `postgresql.auto.conf`, the agent has set this for the durability classes, so it is kept there.
 const STANDBY_NAMES: [&str; 1] = ["synchronous_standby_names"];
-/// The prefixes of the settings that need key files, which a copy has only if they are in the data directory.
-pub(super) const KEY_SETTINGS: [&str; 2] = ["krb_server_keyfile", "ssl"];
+/// The settings that name the files for TLS, with their defaults.
+const TLS_FILES: [(&str, &str); 5] = [
+    ("ssl_cert_file", "server.crt"),
+    ("ssl_key_file", "server.key"),
+    ("ssl_ca_file", ""),
+    ("ssl_crl_file", ""),
+    ("ssl_dh_params_file", ""),
+];
 
 /// Gives a copy that lacks configuration files the settings of another server, except the host-specific ones.
 ///
@@ -50,6 +56,23 @@ pub fn complete(data_dir: &Path, settings: impl FnOnce() -> Result<Vec<u8>>) -> 
         return Ok(());
     }
     overwrite(&file, &disable(&disable(&settings()?, &SOURCE_SETTINGS), &STANDBY_NAMES))
+}
+
+/// Why a copy could not start with the TLS settings in the output of `file_settings.sql`.
+pub(super) fn tls_obstacle(settings: &str, is_readable: impl Fn(&str) -> bool) -> Option<String> {
+    let value = |name: &str| {
+        let start = format!("{name} = '");
+        settings.lines().find_map(|line| line.strip_prefix(start.as_str())?.strip_suffix('\''))
+    };
+    if ["off", "false", "no", "0"].contains(&value("ssl")?.to_ascii_lowercase().as_str()) {
+        return None;
+    }
+    if value("ssl_passphrase_command").is_some_and(|command| !command.is_empty()) {
+        return Some("the key needs ssl_passphrase_command".to_owned());
+    }
+    let files = TLS_FILES.map(|(name, default)| value(name).unwrap_or(default));
+    let file = files.into_iter().find(|file| !file.is_empty() && !is_readable(file))?;
+    Some(format!("its server cannot read {file}"))
 }
 
 /// Comments out the settings whose names start with one of the prefixes. Custom parameters are kept.
@@ -172,6 +195,14 @@ mod tests {
         assert_eq!(read(MAIN_FILE)?, format!("{PLACEHOLDER}#include_if_exists '../outside'\n"));
         assert_eq!(read("../outside")?, archiving);
         Ok(())
+    }
+
+    #[test]
+    fn tls_needs_its_default_and_configured_files() {
+        let obstacle = |settings: &str| tls_obstacle(settings, |file| file.ends_with(".crt"));
+        assert_eq!(obstacle("ssl = 'off'\n"), None);
+        assert_eq!(obstacle("ssl = 'on'\nssl_key_file = 'both.crt'\n"), None);
+        assert!(obstacle("ssl = 'on'\n").is_some_and(|reason| reason.ends_with("server.key")));
     }
 
     #[test]

@@ -18,8 +18,6 @@ use crate::runtime::wait::Wait;
 const POLL: Duration = Duration::from_millis(100);
 /// How long `pg_basebackup` may be idle. It first waits for a checkpoint, whose progress only the source can observe.
 const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(1800);
-/// The size of a WAL segment, which initdb is never told otherwise.
-const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The server from which a copy is taken.
 #[derive(Clone, Debug)]
@@ -99,15 +97,18 @@ pub fn base_backup(config: &Config, source: &SourceServer, report: impl FnMut(&s
             .and_then(|()| std::fs::rename(staging(oid), &link))
             .with_context(|| format!("could not move a tablespace to {}", link.display()))?;
     }
-    config_files::isolate(dir)?;
-    inherit_settings(config, source)
+    config_files::isolate(dir)
 }
 
 /// Gives a copy that lacks configuration files the settings of its source. Blocks.
 ///
 /// # Errors
 /// The source cannot be queried, or the file cannot be written.
-pub fn inherit_settings(config: &Config, source: &SourceServer) -> Result<()> {
+pub fn inherit_settings(
+    config: &Config,
+    source: &SourceServer,
+    warn: impl FnOnce(&str),
+) -> Result<()> {
     config_files::complete(&config.data_dir, || {
         let user = OsUser::for_server(&config.os_user)?;
         let binaries = Binaries::find(config.bin_dir.as_deref(), Some(source.major))?;
@@ -117,7 +118,18 @@ pub fn inherit_settings(config: &Config, source: &SourceServer) -> Result<()> {
         psql.args(["-XAt", "--command", include_str!("file_settings.sql")]);
         let output = psql.output().context("could not run psql")?;
         succeeded("reading the settings of the source server", &output)?;
-        Ok(config_files::disable(&output.stdout, &config_files::KEY_SETTINGS))
+        let is_readable = |file: &str| {
+            let mut test = data_dir::command(Path::new("test"), user.as_ref());
+            test.arg("-r").arg(config.data_dir.join(file)).status().is_ok_and(|it| it.success())
+        };
+        let obstacle =
+            config_files::tls_obstacle(&String::from_utf8_lossy(&output.stdout), is_readable);
+        let Some(obstacle) = obstacle else { return Ok(output.stdout) };
+        warn(&format!(
+            "the node does not inherit the TLS settings of its source, because {obstacle}. If clients need TLS, set \
+             tls.required, or correct the node's postgresql.conf"
+        ));
+        Ok(config_files::disable(&output.stdout, &["ssl"]))
     })
 }
 
@@ -178,8 +190,10 @@ pub fn begin_wal_after(config: &Config, lsn: Lsn, timeline: u32) -> Result<()> {
     let user = OsUser::for_server(&config.os_user)?;
     let binaries =
         Binaries::find(config.bin_dir.as_deref(), Some(data_dir::major_of(&config.data_dir)?))?;
-    let segment = lsn.0 / SEGMENT_BYTES + 2;
-    let name = segment_name(timeline, segment, SEGMENT_BYTES);
+    let segment_bytes = control_value(config, user.as_ref(), "Bytes per WAL segment:")
+        .map(u64::from)
+        .context("could not read the WAL segment size with pg_controldata")?;
+    let name = segment_name(timeline, lsn.0 / segment_bytes + 2, segment_bytes);
     let output = data_dir::command(&binaries.program("pg_resetwal"), user.as_ref())
         .arg("-l")
         .arg(&name)
@@ -196,14 +210,14 @@ pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
     format!("{timeline:08X}{:08X}{:08X}", number / per_log, number % per_log)
 }
 
-/// The `max_prepared_transactions` in the control file. If the file is unreadable, the server reports that at startup.
-fn recorded_prepared_transactions(config: &Config, user: Option<&OsUser>) -> Option<u32> {
+/// The number that `pg_controldata` prints after `label`.
+pub(super) fn control_value(config: &Config, user: Option<&OsUser>, label: &str) -> Option<u32> {
     let major = data_dir::major_of(&config.data_dir).ok()?;
     let binaries = Binaries::find(config.bin_dir.as_deref(), Some(major)).ok()?;
     let mut command = data_dir::command(&binaries.program("pg_controldata"), user);
     let output = command.arg("-D").arg(&config.data_dir).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let value = text.lines().find_map(|line| line.strip_prefix("max_prepared_xacts setting:"))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(label))?;
     value.trim().parse().ok()
 }
 
@@ -246,7 +260,8 @@ impl PrivateServer {
     ) -> Result<Self> {
         let user = OsUser::for_server(&config.os_user)?;
         // Recovery fails unless it has room for all transactions that the source server had prepared.
-        let needed = recorded_prepared_transactions(&config, user.as_ref()).unwrap_or(0);
+        let needed =
+            control_value(&config, user.as_ref(), "max_prepared_xacts setting:").unwrap_or(0);
         if needed > data_dir::prepared_transactions(&config) {
             config.settings.insert("max_prepared_transactions".to_owned(), needed.to_string());
         }

@@ -159,12 +159,13 @@ pub(super) fn write_settings(
         }
     }
     let main = dir.join("postgresql.conf");
-    let text = std::fs::read_to_string(&main)
-        .with_context(|| format!("could not read {}", main.display()))?;
+    // The file of a copied server can have any encoding.
+    let text =
+        std::fs::read(&main).with_context(|| format!("could not read {}", main.display()))?;
     let include = format!("include '{CONF_FILE}'");
-    if !text.lines().any(|line| line.trim() == include) {
-        let text = format!("{}\n\n{include}\n", text.trim_end());
-        write_atomic(&main, text.as_bytes(), 0o600)?;
+    if !String::from_utf8_lossy(&text).lines().any(|line| line.trim() == include) {
+        let text = [text.trim_ascii_end(), format!("\n\n{include}\n").as_bytes()].concat();
+        write_atomic(&main, &text, 0o600)?;
         if let Some(user) = user {
             user.own(&main)?;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::copy::succeeded;
+use super::copy::{control_value, succeeded};
 use super::progress::run_program;
 use super::{Binaries, Config, OsUser, data_dir, target};
 use crate::os::files::make_dir;
@@ -26,6 +26,7 @@ pub fn copy(
     let user = user.as_ref();
     let from = Binaries::find(old.bin_dir.as_deref(), Some(data_dir::major_of(&old.data_dir)?))?;
     let to = data_dir::prepare(new, user, password.as_deref())?;
+    match_storage(old, new, user, &to)?;
     // It leaves scripts where it runs.
     let scratch = data_dir::sibling(&new.data_dir, "run");
     make_dir(&scratch, 0o700)?;
@@ -59,6 +60,31 @@ pub fn copy(
     let mut command = data_dir::command(&to.program("pg_resetwal"), user);
     command.args(["--commit-timestamp-ids", commit_times]).arg(&new.data_dir);
     succeeded("pg_resetwal", &command.output().context("could not run pg_resetwal")?)
+}
+
+/// `pg_upgrade` requires equal `initdb` options, and the copy of an attached server has those of its source.
+fn match_storage(
+    old: &Config,
+    new: &Config,
+    user: Option<&OsUser>,
+    binaries: &Binaries,
+) -> Result<()> {
+    let differing = |label: &str| {
+        control_value(old, user, label)
+            .filter(|value| control_value(new, user, label) != Some(*value))
+    };
+    let run = |program: &str, option: &str| {
+        let mut command = data_dir::command(&binaries.program(program), user);
+        let output = command.arg(option).arg("-D").arg(&new.data_dir).output();
+        succeeded(program, &output.with_context(|| format!("could not run {program}"))?)
+    };
+    if differing("Data page checksum version:") == Some(0) {
+        run("pg_checksums", "--disable")?;
+    }
+    if let Some(bytes) = differing("Bytes per WAL segment:") {
+        run("pg_resetwal", &format!("--wal-segsize={}", bytes >> 20))?;
+    }
+    Ok(())
 }
 
 /// Writes a file over the beginning of another: the pages that the new server has added behind it stay.

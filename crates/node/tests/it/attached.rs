@@ -118,10 +118,14 @@ async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
     cluster.start().await;
     source.agent_server().sql(&format!("alter system set port = {}", source.server().port)).await;
     source.agent_server().sql("alter system set archive_mode = on").await;
+    source.agent_server().sql("alter system set timezone = 'Europe/Oslo'").await;
     cluster.join(None);
     cluster.wait_ready().await;
     let copy = cluster.node(2);
-    assert_eq!(copy.value("show timezone").await, "Asia/Tokyo");
+    assert_eq!(copy.value("show timezone").await, "Europe/Oslo");
+    copy.agent_server().sql("alter system reset timezone").await;
+    let timezone = "select setting from pg_file_settings where name ilike 'timezone' and applied";
+    assert_eq!(copy.agent_server().value(timezone).await, "Asia/Tokyo");
     assert_eq!(copy.value("show portal.name").await, "it's a\\b");
     assert_eq!(copy.value("show archive_mode").await, "off");
     assert_eq!(
@@ -143,6 +147,21 @@ async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
     let on_request = copy.value(sample).await;
     cluster.command(&["down"]);
     assert_eq!([by_default, on_request], ["0", "2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_with_another_superuser_and_a_latin1_file_is_copied() {
+    let server = server(&format!("{GOOD}\nmax_prepared_transactions = 64")).await;
+    let file = server.pgdata().join("postgresql.conf");
+    let text = [std::fs::read(&file).unwrap(), b"\n# caf\xe9\n".to_vec()].concat();
+    std::fs::write(file, text).unwrap();
+    let mut cluster = attached(server.server(), "secret");
+    cluster.node(1).start();
+    eventually("the source is ready", NOTICED, async || cluster.node(1).ready().await).await;
+    cluster.write_endpoint().sql("create table kept as select 1 as id").await;
+    cluster.join(None);
+    eventually("the copy is ready", NOTICED, async || cluster.node(2).ready().await).await;
+    assert_eq!(cluster.node(2).value("table kept").await, "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

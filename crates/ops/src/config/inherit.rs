@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_backup as backup;
 use synapsedb_cluster::os::files::write_atomic;
-use synapsedb_cluster::postgres::{Mode, parameters};
+use synapsedb_cluster::postgres::{self, Mode, parameters};
 use synapsedb_core::configuration::key::{self, Scope};
 use synapsedb_core::configuration::{Configuration, Settings};
 
@@ -46,6 +46,7 @@ impl Inheritance {
         local.retain(|key, _| !key::is_individual(key));
         // Relative paths of certificates refer to the data directory, which is copied too.
         local.extend(sources.in_file().remove_entry("postgres.settings.ssl"));
+        local.extend(attached_login(&config.postgres)?);
         let configuration = Cache::read(&config.node.data_dir)?.configuration;
         let files = config.shared_files().into_iter();
         let files = files
@@ -150,6 +151,23 @@ pub fn inherit_from_backup(
     let inheritance = Inheritance { local, configuration, files: BTreeMap::new() };
     files.iter().try_for_each(|file| inheritance.install(file))?;
     Ok(notes)
+}
+
+/// The keys with which a managed copy uses the role and the database in the URL of an attached server.
+fn attached_login(server: &postgres::Config) -> Result<Settings> {
+    let mut settings = Settings::new();
+    if server.mode == Mode::Attached {
+        let login = postgres::target(server)?;
+        for (key, actual, configured) in [
+            ("postgres.agent_role", login.user, &server.agent_role),
+            ("postgres.database", login.database, &server.database),
+        ] {
+            if actual != *configured {
+                settings.insert(key.to_owned(), toml::Value::String(actual).to_string());
+            }
+        }
+    }
+    Ok(settings)
 }
 
 /// The keys that locate the backup store, with absolute paths.
