@@ -79,6 +79,11 @@ pub(crate) fn reserve_id(
     host: &str,
     progress: &mut dyn Progress,
 ) -> Result<NodeId> {
+    if let Some(id) = state.unfinished_join()
+        && cluster.node(id.get()).is_ok_and(|node| node.host_name() == host)
+    {
+        return Ok(id);
+    }
     let (agents, earlier) = (Agents::new(cluster), layout::assigned_ids(cluster)?);
     let holder = Some(host.to_owned());
     if state.level >= Level::CONTAINMENT || cluster.ca_dir().shared().is_some() {

@@ -64,6 +64,7 @@ pub fn create_token(
         host.server.is_none(),
         "a joining node cannot attach to an existing server: specify only its host"
     );
+    host.check_reachable(&cluster.hosts()).context("no token was created")?;
     // A restore does not update a directory that only holds the certificate authority.
     cluster.restored = current_restore(&cluster);
     let state = Agents::new(&cluster).state()?;
@@ -150,6 +151,13 @@ impl Join {
             "cannot continue this join: the cluster has been restored in the meantime. The cluster is unchanged. \
              Remove {}, and join with a new token",
             cluster.data.display()
+        );
+        // The supervisor would not start the agent, and the members would retain its changes indefinitely.
+        ensure!(
+            start.is_none() || node.is_here(),
+            "cannot use this token: {} is not an address of this host. The cluster is unchanged. Correct the address \
+             or its DNS record, or join with another token and an empty --data directory",
+            node.host_name()
         );
         self.labels.write(cluster, &[id])?;
         ensure!(

@@ -125,12 +125,6 @@ fn plan(cluster: &Cluster, addresses: &[NewAddress]) -> Result<(Cluster, Node)> 
         "no specified node has both its directory and its new address on this host; run the command on the node's \
          host, once that host has the address",
     )?;
-    let is_loopback =
-        |node: &Node| node.host_name() == "localhost" || node.host_name().starts_with("127.");
-    ensure!(
-        !is_loopback(&node) || moved.nodes.iter().all(is_loopback),
-        "the other nodes cannot reach the loopback address {}",
-        node.host_name()
-    );
+    node.host.iter().try_for_each(|host| host.check_reachable(&moved.hosts()))?;
     Ok((moved, node))
 }

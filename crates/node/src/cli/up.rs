@@ -65,6 +65,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         ));
     }
     if cluster.here().is_empty() {
+        report_moved_nodes(&cluster);
         super::eprint_line(format_args!(
             "All nodes are on other hosts and must be started there; waiting for them."
         ));
@@ -96,6 +97,18 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         return Ok(report(&cluster, ended, SUCCESS));
     }
     foreground(&cluster, timeout)
+}
+
+/// Names the nodes that have run in this directory, but whose address the host does not have.
+fn report_moved_nodes(cluster: &Cluster) {
+    for node in cluster.nodes.iter().filter(|node| cluster.node_dir(node.id).join("raft").exists())
+    {
+        let (id, host) = (node.id, node.host_name());
+        super::eprint_line(format_args!(
+            "Node {id} cannot start here: {host} is not an address of this host. If the address has changed, run \
+             `synapsedb node set-address {id}=HOST`, then repeat this command."
+        ));
+    }
 }
 
 /// Waits for a restored cluster, and starts it first if `must_start`.

@@ -30,10 +30,34 @@ fn renumber(hosts: &HostCluster, base: u8) {
         .unwrap();
 }
 
+/// Joins host 3, with a new token for each attempt. Returns the file of the last token.
+async fn join_after_mistakes(hosts: &HostCluster) -> String {
+    let error = hosts.try_run(1, &["node", "token", "--host", "localhost"]).await.unwrap_err();
+    assert!(error.contains("loopback"), "{error}");
+    let (file, host) = (hosts.shared().join("third.token").display().to_string(), address(3));
+    let attempt = async |token_option: Option<&str>, join_option: Option<&str>| {
+        let mut token = vec!["node", "token", "--host", host.as_str()];
+        token.extend(token_option);
+        std::fs::write(&file, hosts.run(1, &token).await).unwrap();
+        let mut join = vec!["node", "join", "--token", file.as_str()];
+        join.extend(join_option);
+        hosts.try_run(3, &join).await
+    };
+    hosts.set_address(3, 8).unwrap();
+    let error = attempt(Some("--signing-request"), None).await.unwrap_err();
+    assert!(error.contains("is not an address of this host"), "{error}");
+    hosts.set_address(3, 3).unwrap();
+    attempt(None, Some("--no-start")).await.unwrap();
+    attempt(None, None).await.unwrap();
+    hosts.wait_healthy(1).await;
+    file
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_move_individually_all_together_and_through_dns() {
     let Some(hosts) = crate::hosts(3) else { return };
-    hosts.create(3).await;
+    hosts.create(2).await;
+    let token = join_after_mistakes(&hosts).await;
     write(&hosts, 1, "create table if not exists t (id int primary key)").await;
 
     let moved = format!("3={}", address(9));
@@ -51,6 +75,8 @@ async fn nodes_move_individually_all_together_and_through_dns() {
     // One node has already moved.
     hosts.set_address(3, 9).unwrap();
     hosts.run(3, &["node", "set-address", &moved, "--timeout", "120"]).await;
+    // Provisioning tools repeat the join, whose token has the previous address.
+    hosts.run(3, &["node", "join", "--token", &token]).await;
     assert!(hosts.run(1, &["node", "ls"]).await.contains(&address(9)));
     check_service(&hosts, 1).await;
 

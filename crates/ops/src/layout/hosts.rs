@@ -51,6 +51,19 @@ impl FromStr for Host {
 }
 
 impl Host {
+    /// Fails if `others` cannot reach this host, because its address is a loopback or wildcard address.
+    pub(crate) fn check_reachable(&self, others: &[Self]) -> anyhow::Result<()> {
+        let is_local = |host: &Self| {
+            matches!(host.agent.as_str(), "localhost" | "0.0.0.0") || host.agent.starts_with("127.")
+        };
+        anyhow::ensure!(
+            !is_local(self) || others.iter().all(is_local),
+            "the other nodes cannot reach the loopback or wildcard address {}",
+            self.agent
+        );
+        Ok(())
+    }
+
     /// Changes the agent's host. An attached server on the same host moves with it.
     pub(crate) fn move_to(&mut self, name: &str) {
         if let Some(server) =

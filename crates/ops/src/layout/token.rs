@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files::{make_dir, write_atomic, write_json};
+use synapsedb_cluster::tls::authority::NODE_CERTIFICATE;
 use synapsedb_core::ids::NodeId;
 use uuid::Uuid;
 
@@ -119,7 +120,12 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
         );
     }
     match super::find(data)? {
-        Some(found) if found.cluster_id == cluster.cluster_id && found.node_dir(node).is_dir() => {}
+        Some(found) if found.cluster_id == cluster.cluster_id && found.node_dir(node).is_dir() => {
+            // The server has its password, and the token's addresses might be outdated.
+            if found.node_dir(node).join("pgdata").exists() {
+                return Ok(AcceptedToken { cluster: found, node, source });
+            }
+        }
         Some(found) => bail!(
             "{} already holds cluster {}; nothing was changed, choose another --data directory",
             data.display(),
@@ -141,6 +147,11 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
         joining.uuid = identity.uuid;
     }
     create_node_with(&cluster, cluster.node(node.get())?, |dir| write_tls_files(dir, &tls))?;
+    // The first token may have been one for a signing request.
+    let tls_dir = cluster.node_dir(node).join("tls");
+    if tls.contains_key(NODE_CERTIFICATE) && !tls_dir.join(NODE_CERTIFICATE).exists() {
+        write_tls_files(&tls_dir, &tls)?;
+    }
     // The copy keeps the role as it is there.
     let password = cluster.node_dir(node).join("secrets/agent.password");
     write_atomic(&password, source_password.trim().as_bytes(), 0o600)?;
