@@ -183,15 +183,28 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
 /// Whether a node is among those that would be [ranked](rank) if the primary failed now.
 pub fn is_candidate(facts: &Facts<'_>, node: NodeId) -> bool {
     let state = facts.state;
-    let fitness = |node: NodeId| {
-        let is_eligible = state.primary != Some(node)
-            && facts.nodes.get(&node).is_some_and(can_serve)
-            && !state.is_fenced(node);
-        is_eligible.then(|| {
-            (state.gaps.is_complete(node), state.is_sound(node), !is_last_resort(facts, node))
-        })
+    let eligible = state.active_nodes().filter_map(|node| {
+        let seen = facts.nodes.get(&node).filter(|seen| can_serve(seen))?;
+        Some((node, seen.short_of_space))
+    });
+    candidates(state, eligible).contains(&node)
+}
+
+/// The nodes that would be [ranked](rank) if the primary failed now. Takes the working nodes, and whether each is
+/// short of disk space.
+pub fn candidates(
+    state: &ClusterState,
+    working: impl Iterator<Item = (NodeId, bool)>,
+) -> Vec<NodeId> {
+    let fitness = |&(node, short_of_space): &(NodeId, bool)| {
+        let is_wanted = !short_of_space && !is_drained_or_corrupt(state, node);
+        (state.gaps.is_complete(node), state.is_sound(node), is_wanted)
     };
-    fitness(node).is_some() && fitness(node) == state.active_nodes().filter_map(fitness).max()
+    let eligible: Vec<_> = working
+        .filter(|(node, _)| state.primary != Some(*node) && !state.is_fenced(*node))
+        .collect();
+    let best = eligible.iter().map(fitness).max();
+    eligible.into_iter().filter(|node| Some(fitness(node)) == best).map(|(node, _)| node).collect()
 }
 
 /// The rank of a node as a successor.
@@ -262,9 +275,12 @@ pub(crate) fn can_serve(node: &NodeFacts) -> bool {
 
 /// Whether a node is drained or corrupt, or its disk is nearly full.
 fn is_last_resort(facts: &Facts<'_>, node: NodeId) -> bool {
-    facts.state.maintenance.contains_key(&node)
-        || facts.state.suspects.is_corrupt(node)
+    is_drained_or_corrupt(facts.state, node)
         || facts.nodes.get(&node).is_some_and(|node| node.short_of_space)
+}
+
+fn is_drained_or_corrupt(state: &ClusterState, node: NodeId) -> bool {
+    state.maintenance.contains_key(&node) || state.suspects.is_corrupt(node)
 }
 
 /// Whether the primary serves, and another node had better.

@@ -38,6 +38,8 @@ const RATE_WINDOW_MS: u64 = 1_100;
 const GAP_MAX_MS: u64 = 3_000;
 /// An advance that is this much later than the recent ones is a stall too.
 const OVERDUE_MS: u64 = 1_000;
+/// After a stall of this length, a node no longer counts as a successor that keeps up.
+const LONG_STALL_MS: u64 = 30_000;
 /// How many samples are kept for the arrival rate.
 const RECENT_MAX: usize = (GAP_MAX_MS / INTERVAL_MS) as usize + 1;
 
@@ -112,6 +114,14 @@ impl Meter {
     pub fn catch_up_ms(&self) -> u64 {
         let (Some(now), Some(last)) = (self.recent.back(), self.advances.back()) else { return 0 };
         self.apply_ms(now.received.bytes_since(now.applied)).unwrap_or(0).max(now.ms_since(last))
+    }
+
+    /// The report during a long stall while transactions arrive. It delays no writer, and ranks below every other
+    /// report, so that the remaining successors determine the delay.
+    pub fn long_stall(&self) -> Option<Backlog> {
+        let (first, now) = (self.recent.front()?, self.recent.back()?);
+        (now.ms_since(self.advances.back()?) > LONG_STALL_MS && now.received > first.received)
+            .then_some(Backlog { ms: u64::MAX, load_percent: 0 })
     }
 
     fn backlog(&self, now: &Sample) -> Option<Backlog> {

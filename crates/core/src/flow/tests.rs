@@ -72,7 +72,8 @@ fn simulate(
             if apply_us != BLOCKED {
                 node.work(jitter.vary(INTERVAL_MS * 1_000), apply_us, written);
             }
-            node.report = node.meter.record(sample(at_ms, written, node.applied));
+            let backlog = node.meter.record(sample(at_ms, written, node.applied));
+            node.report = backlog.or_else(|| node.meter.long_stall());
         }
         let applied = nodes.iter().map(|node| node.applied).max().unwrap_or(written);
         Step { delay_us, waiting: written - applied, applied }
@@ -90,21 +91,26 @@ fn has_no_delay(steps: &[Step]) -> bool {
 
 #[test]
 fn sustained_overload_keeps_a_short_backlog_and_the_apply_rate() {
-    for load @ (clients, transaction_us, apply_us) in [
-        (8, 200, 100),
-        (8, 720, 100),
-        (64, 10_000, 2_000),
-        (32, 10_000, 7_000),
-        (8, 40_000, 10_000),
-        (16, 30_000, 24_000),
-        (8, 100_000, 50_000),
-        (1, 50_000, 500_000),
+    // The peak accumulates before the first report, and no delay can drain more than one second per second.
+    for load @ (clients, transaction_us, apply_us, peak_s, drained_s) in [
+        (8, 200, 100, 4, 0),
+        (8, 720, 100, 3, 0),
+        (64, 10_000, 2_000, 13, 13),
+        (32, 10_000, 7_000, 24, 28),
+        (8, 40_000, 10_000, 4, 0),
+        (16, 30_000, 24_000, 14, 18),
+        (8, 100_000, 50_000, 5, 4),
+        (1, 50_000, 500_000, 18, 27),
     ] {
         for seed in SEEDS {
             let steps = simulate(seed, clients, transaction_us, &[&|_| apply_us]);
-            for step in &steps[40 * STEPS_PER_S..] {
+            for (number, step) in steps.iter().enumerate() {
+                let limit_s = if number < drained_s * STEPS_PER_S { peak_s } else { 4 };
                 let backlog_us = step.waiting * apply_us;
-                assert!(backlog_us <= 4_000_000, "{backlog_us} us for {load:?}, seed {seed}");
+                assert!(
+                    backlog_us <= limit_s * 1_000_000,
+                    "{backlog_us} us for {load:?}, seed {seed}"
+                );
             }
             let busy_us = steps[steps.len() - 1].applied * apply_us;
             assert!(busy_us >= 114_000_000, "{busy_us} us for {load:?}, seed {seed}");
@@ -127,10 +133,19 @@ fn a_slow_blocked_or_missing_successor_causes_no_delay() {
     let often_blocked = |second| if second % 6 < 2 { BLOCKED } else { 200 };
     for seed in SEEDS {
         assert!(has_no_delay(&simulate(seed, 8, 4_000, &[&|_| 300, &|_| 10_000])));
-        assert!(has_no_delay(&simulate(seed, 8, 4_000, &[&|_| BLOCKED, &|_| 10_000])));
+        assert!(has_no_delay(&simulate(seed, 8, 4_000, &[&|_| BLOCKED, &|_| BLOCKED])));
         assert!(has_no_delay(&simulate(seed, 8, 4_000, &[&blocked])));
         assert!(has_no_delay(&simulate(seed, 8, 4_000, &[&often_blocked])));
         assert!(has_no_delay(&simulate(seed, 8, 4_000, &[])));
+    }
+}
+
+#[test]
+fn a_blocked_successor_suspends_flow_control_only_for_thirty_seconds() {
+    for seed in SEEDS {
+        let steps = simulate(seed, 8, 4_000, &[&|_| BLOCKED, &|_| 1_000]);
+        assert!(has_no_delay(&steps[..30 * STEPS_PER_S]));
+        assert!(steps[90 * STEPS_PER_S..].iter().all(|step| step.waiting <= 4_000), "seed {seed}");
     }
 }
 

@@ -8,16 +8,18 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use synapsedb_dev::{Cluster, eventually};
 
-use crate::failover::{patient_cluster, says};
+use crate::failover::{patient_cluster, primary, says};
 use crate::{NOTICED, binary};
 
 const DELAY: &str = "synapsedb_replication_flow_control_delay_seconds";
 const EXPECTED: &str = "synapsedb_failover_expected_seconds";
 const INSERT: &str = "insert into slow default values";
 
-/// A peer applies at most 20 rows per second. Unlike a trigger, a constraint permits runs.
+/// A peer applies at most 20 rows per second, unless one of its sessions holds the advisory lock. Unlike a trigger, a
+/// constraint permits runs.
 const SCHEMA: &str = "create function pause() returns bool language plpgsql as $$ begin
-        perform pg_sleep(0.05) where current_setting('session_replication_role') = 'replica'; return true; end $$;
+        perform pg_sleep(0.05) where current_setting('session_replication_role') = 'replica'
+            and pg_try_advisory_xact_lock_shared(1); return true; end $$;
     create table slow (id serial primary key check (pause()))";
 
 /// A peer needs a second per batch while one of its sessions holds the advisory lock.
@@ -33,19 +35,21 @@ const BATCH_SCHEMA: &str = "create table batch (id int primary key);
 async fn the_backlog_of_slow_peers_stays_short_or_is_reported() {
     let mut cluster = patient_cluster().await;
     slow_transactions_of_one_shape_are_delayed(&cluster).await;
+    a_drained_node_that_keeps_up_is_not_a_successor(&cluster).await;
     cluster.write_endpoint().sql("create database shop").await;
     cluster.use_database("shop");
     a_procedure_raises_the_expected_failover_time(&cluster).await;
+}
+
+async fn longest_delay(cluster: &Cluster) -> f64 {
+    let delays = join_all(cluster.nodes().iter().map(|node| node.metric(DELAY, ""))).await;
+    delays.into_iter().fold(0.0, f64::max)
 }
 
 async fn slow_transactions_of_one_shape_are_delayed(cluster: &Cluster) {
     let endpoint = cluster.write_endpoint();
     endpoint.sql(SCHEMA).await;
     cluster.all_show("select count(*) from slow", &["0"]).await;
-    let longest_delay = async || {
-        let delays = join_all(cluster.nodes().iter().map(|node| node.metric(DELAY, ""))).await;
-        delays.into_iter().fold(0.0, f64::max)
-    };
     let written = AtomicU64::new(0);
     // Together, the writers would commit up to 80 rows per second.
     let write = async |number: u32| {
@@ -66,7 +70,7 @@ async fn slow_transactions_of_one_shape_are_delayed(cluster: &Cluster) {
     };
     let observe = async {
         eventually("writers are delayed", NOTICED, async || {
-            (longest_delay().await > 0.0).then_some(()).ok_or("no delay".to_owned())
+            (longest_delay(cluster).await > 0.0).then_some(()).ok_or("no delay".to_owned())
         })
         .await;
         eventually("a successor has less than 4 s of backlog", NOTICED, async || {
@@ -85,7 +89,7 @@ async fn slow_transactions_of_one_shape_are_delayed(cluster: &Cluster) {
         () = observe => {}
     }
     eventually("the delay has ended", NOTICED, async || {
-        let delay = longest_delay().await;
+        let delay = longest_delay(cluster).await;
         (delay == 0.0).then_some(()).ok_or(format!("{delay} s"))
     })
     .await;
@@ -94,6 +98,23 @@ async fn slow_transactions_of_one_shape_are_delayed(cluster: &Cluster) {
     let sizes = join_all(cluster.nodes().iter().map(|node| node.value(largest_group))).await;
     let largest = sizes.iter().map(|size| size.parse::<u64>().unwrap()).max().unwrap();
     assert!((2..=16).contains(&largest), "slow transactions must form short runs: {sizes:?}");
+}
+
+async fn a_drained_node_that_keeps_up_is_not_a_successor(cluster: &Cluster) {
+    let drained: u16 = if primary(cluster.node(1)).await == 3 { 2 } else { 3 };
+    cluster.command(&["node", "drain", &drained.to_string()]);
+    let (writer, fast) =
+        (cluster.write_endpoint().session().await, cluster.node(drained).session().await);
+    fast.rows("select pg_advisory_lock(1)").await.unwrap();
+    eventually("writers are delayed", NOTICED, async || {
+        for _ in 0..4 {
+            writer.rows("insert into slow select from generate_series(1, 4)").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        (longest_delay(cluster).await > 0.0).then_some(()).ok_or("no delay".to_owned())
+    })
+    .await;
+    cluster.command(&["node", "resume", &drained.to_string()]);
 }
 
 async fn a_procedure_raises_the_expected_failover_time(cluster: &Cluster) {

@@ -13,6 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::tick;
+use synapsedb_core::failover::candidates;
 use synapsedb_core::flow::{Backlog, INTERVAL_MS, Meter, Sample, Throttle, commit_delay_us};
 use synapsedb_core::ids::NodeId;
 use synapsedb_replica::recent::RecentWrites;
@@ -96,6 +97,7 @@ impl FlowControl {
             });
             let backlog = backlogs.max();
             let of_primary = node.raft.state().primary.and_then(|primary| meters.get(&primary));
+            let backlog = backlog.or_else(|| of_primary?.long_stall());
             let catch_up_ms = of_primary.map_or(0, Meter::catch_up_ms);
             self.catch_up_ms.store(catch_up_ms, Ordering::Relaxed);
             let had_reported = std::mem::replace(&mut has_reported, backlog.is_some());
@@ -121,13 +123,15 @@ impl FlowControl {
 
     /// The current report of each node that could replace the primary.
     fn successor_reports(&self, node: &ThisNode) -> Vec<Option<Backlog>> {
-        let state = node.raft.state();
-        let successors = state.active_nodes().filter(|&member| {
-            state.primary != Some(member)
-                && !state.is_fenced(member)
-                && state.gaps.is_complete(member)
-                && (member == node.identity.node || node.is_up(member))
+        let (state, view) = (node.raft.state(), node.gossip.view());
+        let working = state.active_nodes().filter(|&member| {
+            state.gaps.is_complete(member) && (member == node.identity.node || node.is_up(member))
         });
+        let working = working.map(|member| {
+            let facts = view.members.get(&member).and_then(|member| member.facts.as_ref());
+            (member, facts.is_some_and(|facts| facts.short_of_space))
+        });
+        let successors = candidates(&state, working).into_iter();
         let mut reports = self.reports.lock();
         reports.retain(|_, (_, received)| received.elapsed() <= REPORT_AGE_MAX);
         successors.map(|member| reports.get(&member).map(|(backlog, _)| *backlog)).collect()
