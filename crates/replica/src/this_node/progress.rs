@@ -58,11 +58,6 @@ impl AppliedPositions {
         });
     }
 
-    /// Discards the awaited positions. A position that is never reached would otherwise disable batching permanently.
-    pub fn clear_awaited(&self) {
-        self.awaited.send_replace(VersionVector::new());
-    }
-
     /// The highest position of `origin` that a task has waited for.
     pub fn awaited(&self, origin: NodeId) -> Lsn {
         self.awaited.borrow().get(origin)

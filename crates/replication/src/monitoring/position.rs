@@ -172,11 +172,12 @@ async fn reach(
 ) -> Result<(), PositionError> {
     let recent = &parts.recent;
     let here = recent.node.identity.node;
-    recent.node.applied.expedite(target.iter().filter(|(origin, _)| *origin != here));
     let waited = timeout(within, async {
         let mut visible = recent.node.applied.watch_visible();
-        let covered = |visible: &VersionVector| lacking(here, target, visible).is_none();
-        visible.wait_for(covered).await.map_err(|_| PositionError::Stopping)?;
+        while !recent.node.applied.shows(here, target) {
+            expedite(parts, target);
+            visible.changed().await.map_err(|_| PositionError::Stopping)?;
+        }
         let own = target.get(here);
         if own > recent.spools.tails().get(here) {
             return Err(PositionError::NotCommitted(own));
@@ -188,11 +189,18 @@ async fn reach(
         Ok(outcome) => outcome,
         Err(_) => Err(match lacking(here, target, &recent.node.applied.visible()) {
             Some((origin, target, applied)) => {
-                // A client's token can name any position.
-                recent.node.applied.clear_awaited();
                 PositionError::NotApplied { origin, applied, target }
             }
             None => PositionError::NotVisible(target.get(here)),
         }),
     }
+}
+
+/// Expedites the target up to each origin's next transaction. A client's token can name a position that is never
+/// reached, which must not disable batching permanently.
+fn expedite(parts: &Subsystems, target: &VersionVector) {
+    let (node, received) = (&parts.recent.node, parts.recent.spools.tails());
+    let of_peers = target.iter().filter(|(origin, _)| *origin != node.identity.node);
+    let next = |origin: NodeId| Lsn(received.get(origin).0.saturating_add(1));
+    node.applied.expedite(of_peers.map(|(origin, lsn)| (origin, lsn.min(next(origin)))));
 }
