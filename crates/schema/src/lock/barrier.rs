@@ -1,10 +1,10 @@
 //! Holds up this node's writes to the tables that DDL on another node is about to change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::replication_service::ReplicationService as _;
@@ -34,6 +34,8 @@ const LOCK_TIMEOUT_MAX_MS: i32 = 1600;
 /// How long triggers stay after their barrier, so that the next statement of a migration does not wait for the cleanup.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
 const CLEANUP_DELAY_MAX: Duration = Duration::from_secs(30);
+/// How many requests to lift a barrier are retained.
+const RECENT_LIFTS_MAX: usize = 256;
 
 /// A schema name and a table name.
 pub(super) type TableName = (String, String);
@@ -73,15 +75,16 @@ struct Barrier {
 pub(super) struct Barriers {
     agent: Arc<Agent>,
     all: Mutex<BTreeMap<(NodeId, u64), Barrier>>,
+    /// A request to lift a barrier can overtake a request to raise it that has timed out or was canceled.
+    recent_lifts: Mutex<VecDeque<(NodeId, u64)>>,
     changed: Notify,
     lifted: Notify,
 }
 
 impl Barriers {
     pub(super) fn serve(agent: &Arc<Agent>) -> Arc<Self> {
-        let (changed, lifted) = (Notify::new(), Notify::new());
-        let barriers =
-            Arc::new(Self { agent: agent.clone(), all: Mutex::default(), changed, lifted });
+        let (all, recent_lifts, changed, lifted) = Default::default();
+        let barriers = Arc::new(Self { agent: agent.clone(), all, recent_lifts, changed, lifted });
         let peers = &agent.cluster.peers;
         peers.serve_json(RAISE, &barriers, async |barriers, from, request: Raise| {
             barriers.raise(from, &request).await.map_err(|error| format!("{error:#}"))
@@ -91,7 +94,7 @@ impl Barriers {
             Ok(())
         });
         peers.serve_json(LIFT, &barriers, async |barriers, from, (id, after): (u64, Lsn)| {
-            barriers.update((from, id), |barrier| barrier.lift_after = Some(after));
+            barriers.lift((from, id), after);
             Ok(())
         });
         barriers
@@ -104,6 +107,26 @@ impl Barriers {
         }
     }
 
+    fn lift(&self, key: (NodeId, u64), after: Lsn) {
+        let mut recent_lifts = self.recent_lifts.lock();
+        recent_lifts.push_front(key);
+        recent_lifts.truncate(RECENT_LIFTS_MAX);
+        self.update(key, |barrier| barrier.lift_after = Some(after));
+    }
+
+    /// Returns the triggers of a new or existing barrier, unless its origin has already lifted it.
+    fn register(&self, key: (NodeId, u64)) -> Option<Arc<tokio::sync::Mutex<Triggers>>> {
+        let recent_lifts = self.recent_lifts.lock();
+        if recent_lifts.contains(&key) {
+            return None;
+        }
+        let new =
+            || Barrier { triggers: Arc::default(), confirmed: Instant::now(), lift_after: None };
+        let triggers = self.all.lock().entry(key).or_insert_with(new).triggers.clone();
+        self.changed.notify_one();
+        Some(triggers)
+    }
+
     async fn raise(&self, origin: NodeId, request: &Raise) -> Result<Raised> {
         let agent = &self.agent;
         let lagging = agent.apply(&agent.of_members(&request.after), ATTEMPT / 4).await;
@@ -112,11 +135,8 @@ impl Barriers {
         } else if request.tables.is_empty() {
             return Ok(Raised::Done(Lsn::ZERO));
         }
-        let new =
-            || Barrier { triggers: Arc::default(), confirmed: Instant::now(), lift_after: None };
         let triggers =
-            self.all.lock().entry((origin, request.id)).or_insert_with(new).triggers.clone();
-        self.changed.notify_one();
+            self.register((origin, request.id)).context("the barrier has been lifted")?;
         if let Some(writers) = triggers.lock().await.create(agent, request).await? {
             return Ok(Raised::Waiting(writers));
         }
