@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use synapsedb_cluster::gossip::MemberState;
 use synapsedb_cluster::replication_service::Position;
 use synapsedb_core::ids::NodeId;
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 use super::Routes;
 use super::cluster::Cluster;
 use super::token::ReadState;
-use super::visibility::{PollError, Positions};
+use super::visibility::{PollError, Positions, are_sufficient};
 use crate::config::Consistency;
 
 /// A member whose heartbeats have stopped gets only this part of the time for an answer.
@@ -36,7 +37,8 @@ pub(crate) struct PositionPoller {
 
 impl Routes {
     /// The positions that determine what a session must see, as of some time after this call. Below level `global`,
-    /// the session's previous node and the origins of its token suffice, provided that they all respond.
+    /// the session's previous node and the origins of its token are queried first, and only necessary responses are
+    /// awaited.
     pub(crate) async fn query_positions(self: &Rc<Self>, reading: &ReadState) -> Positions {
         let members: BTreeSet<NodeId> =
             self.cluster.state.borrow().present().map(|(node, _)| node).collect();
@@ -48,10 +50,16 @@ impl Routes {
         };
         let query =
             |node: NodeId| async move { (node, self.query_member(&reading.database, node).await) };
-        let responses = join_all(members.intersection(&needed).copied().map(query)).await;
-        let mut positions: Positions = responses.into_iter().collect();
-        if !needed.iter().all(|node| positions.get(node).is_some_and(Result::is_ok)) {
-            positions.extend(join_all(members.difference(&needed).copied().map(query)).await);
+        let (first, others): (Vec<NodeId>, Vec<NodeId>) =
+            members.into_iter().partition(|node| needed.contains(node));
+        let mut positions = Positions::new();
+        for round in [first, others] {
+            let mut responses: FuturesUnordered<_> = round.into_iter().map(query).collect();
+            while !are_sufficient(reading, &positions)
+                && let Some((node, response)) = responses.next().await
+            {
+                positions.insert(node, response);
+            }
         }
         positions
     }

@@ -9,7 +9,8 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_core::version::VersionVector;
 
-use super::token::ALL;
+use super::token::{ALL, ReadState};
+use crate::config::Consistency;
 
 /// What the members said when they were asked together, or why one said nothing.
 pub(crate) type Positions = BTreeMap<NodeId, Result<Position, PollError>>;
@@ -66,6 +67,21 @@ pub(crate) fn everything(
     let unasked = writers.iter().filter(|node| !positions.contains_key(node));
     silent.extend(unasked.map(|node| (*node, PollError::NotQueried)));
     if silent.is_empty() { Ok(all) } else { Err(silent) }
+}
+
+/// Whether these responses determine what a session must see. A token retains every origin that it has ever named, so
+/// an origin is not awaited if another member has received all of its commits up to the token's position.
+pub(crate) fn are_sufficient(reading: &ReadState, positions: &Positions) -> bool {
+    let has_responded = |node: NodeId| positions.get(&node).is_some_and(Result::is_ok);
+    let is_received = |origin: NodeId, lsn: Lsn| {
+        positions.values().flatten().any(|position| position.received_ends.get(origin) >= lsn)
+    };
+    reading.consistency != Consistency::Global
+        && reading.home.is_none_or(has_responded)
+        && reading
+            .token
+            .iter()
+            .all(|(origin, lsn)| has_responded(origin) || is_received(origin, lsn))
 }
 
 /// What a session can have seen on a node before the members were asked.
@@ -334,6 +350,26 @@ mod tests {
                 prop_assert!(commits.iter().all(|commit| *commit > lsn || *commit <= shown));
             }
             prop_assert_eq!(published >= wanted, lsn <= read);
+        }
+    }
+
+    #[test]
+    fn an_origin_is_awaited_only_for_commits_that_no_response_covers() {
+        let [near, distant] = [1, 3].map(node);
+        let received_ends = VersionVector::from_iter([(distant, Lsn(50))]);
+        let positions =
+            Positions::from([(near, Ok(Position { received_ends, ..Position::default() }))]);
+        for (consistency, home, lsn, expected) in [
+            (Consistency::Session, near, Lsn(50), true),
+            (Consistency::Session, near, Lsn(51), false),
+            (Consistency::Session, near, ALL, false),
+            (Consistency::Session, distant, Lsn(50), false),
+            (Consistency::Global, near, Lsn(50), false),
+        ] {
+            let token = VersionVector::from_iter([(near, ALL), (distant, lsn)]);
+            let reading =
+                ReadState { consistency, home: Some(home), token, ..ReadState::default() };
+            assert_eq!(are_sufficient(&reading, &positions), expected, "{reading:?}");
         }
     }
 }
