@@ -136,9 +136,13 @@ impl Catalog {
 
     /// Asks a server, unless somebody has by the time that it is our turn.
     pub(crate) async fn load(self: Rc<Self>, worker: Rc<Worker>, of: CatalogLoader) {
+        let outdated = self.known().map(|known| known.stamp);
         let turn = self.turn.lock().await;
-        if matches!(self.fresh(&worker), Freshness::Yes(_)) {
-            return;
+        match self.fresh(&worker) {
+            Freshness::Yes(_) => return,
+            // During a series of DDL, even the newest snapshot is aging.
+            Freshness::Aging(known) if Some(known.stamp) != outdated => return,
+            Freshness::Aging(_) | Freshness::No => {}
         }
         let before = self.known().map(|known| known.source.clone()).unwrap_or_default();
         // The server rejects a write that an outdated catalog has classified as a read.
