@@ -10,8 +10,7 @@ use crate::NOTICED;
 /// Each row of `item` fills a page. `noted()` leaves a trace in the statistics if a prefetch session calls it.
 const SCHEMA: &str = r#"
 create table trace (n int);
--- Partial, so that background verification cannot scan it.
-create index trace_n on trace (n) where n = 1;
+create index trace_n on trace (n);
 create function noted(int) returns int immutable language plpgsql set enable_seqscan = off as $$
 begin
     if current_setting('application_name') like '%prefetch%' then
@@ -75,6 +74,10 @@ async fn only_cold_data_is_prefetched_and_no_user_code_runs() {
     let Some(hosts) = crate::hosts(2) else { return };
     hosts.set_env(2, "SYNAPSEDB_POSTGRES__SHARED_BUFFERS_MB", "16");
     hosts.set_env(2, "SYNAPSEDB_REPLICATION__PREFETCH_SESSIONS_MAX", "8");
+    // Background verification would scan `trace_n`, because it reads new tables with `enable_seqscan` off.
+    for host in [1, 2] {
+        hosts.set_env(host, "SYNAPSEDB_REPLICATION__VERIFY__BACKGROUND_PERCENT", "0");
+    }
     hosts.create(2).await;
     hosts.server(1).sql(SCHEMA).await;
     assert_eq!(prefetched_keys(&hosts, ROWS).await, 0.0);
