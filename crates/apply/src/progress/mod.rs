@@ -13,6 +13,7 @@
 //! are kept, because they identify the writers of rows.
 
 mod search;
+mod ties;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -61,11 +62,12 @@ pub async fn settle_progress(recent: &RecentWrites, source: &Source) -> Result<b
     if !source.is_restored {
         observed.merge(&recent.node.applied.visible());
     }
-    verify_progress(&recent.node, recent.node.database(), source, observed.get(source.origin)).await
+    let (node, observed) = (&recent.node, observed.get(source.origin));
+    verify_progress(node, node.database(), source, observed, Some(recent)).await
 }
 
 /// [`settle_progress`] for any database of the server, which may be suspended. `observed` is the origin's entry in the
-/// version vector of that database's local spool.
+/// version vector of that database's local spool. `recent` is required if that database's publisher can be running.
 ///
 /// # Errors
 /// As for [`settle_progress`].
@@ -74,6 +76,7 @@ pub async fn verify_progress(
     database: DatabaseId,
     source: &Source,
     observed: Lsn,
+    recent: Option<&RecentWrites>,
 ) -> Result<bool> {
     let name = origin_name(database, source.origin, source.incarnation);
     if !database.is_main() {
@@ -86,13 +89,14 @@ pub async fn verify_progress(
         }
     }
     let main = node.scope.main_config.clone().unwrap_or_else(|| node.postgres.local());
-    let client = client::connect(&main.named("synapsedb progress")).await?;
+    let server = main.named("synapsedb progress");
+    let client = client::connect(&server).await?;
     origin::await_workers(&client, &name, TRIES_MAX).await?;
     // Holding the replication origin ensures that no commit is in progress.
     origin::take(&client, &name, TRIES_MAX).await?;
     let reported = read(&client, &name).await?;
     let slot = origin_name(database, node.identity.node, node.identity.incarnation);
-    let subject = Subject { source, name: &name, slot: &slot, observed };
+    let subject = Subject { source, name: &name, slot: &slot, observed, server: &server, recent };
     let committed = match aborts_advance_progress(node) {
         true => search::last_committed(&client, &subject, reported.lsn).await?,
         false => reported.lsn,

@@ -6,9 +6,12 @@ use anyhow::{Context as _, Result, ensure};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::progress::{Evidence, SearchPlan, VerifiedProgress};
 use synapsedb_core::time::Timestamp;
+use synapsedb_pg::Config;
 use synapsedb_pg::client::Client;
+use synapsedb_replica::recent::RecentWrites;
 use synapsedb_spool::{Header, SpoolError};
 
+use super::ties;
 use crate::source::Source;
 
 /// How many transaction IDs the first query covers. Each further query covers twice as many, up to the maximum.
@@ -24,6 +27,9 @@ pub(super) struct Subject<'a> {
     pub(super) slot: &'a str,
     /// See [`Evidence::observed`].
     pub(super) observed: Lsn,
+    pub(super) server: &'a Config,
+    /// Absent for a suspended database.
+    pub(super) recent: Option<&'a RecentWrites>,
 }
 
 /// The commits of an origin, which are read from the newest transaction ID backward as far as necessary.
@@ -34,6 +40,8 @@ struct Commits {
     window: i64,
     times_unix_us: HashSet<i64>,
     earliest_local: Option<Timestamp>,
+    /// The last commit according to logical decoding, once a tie has required it.
+    last_decoded: Option<Lsn>,
 }
 
 /// The last transaction, up to `reported`, that was committed here. No transaction of the origin may be in progress.
@@ -49,11 +57,12 @@ pub(super) async fn last_committed(
         window: WINDOW_FIRST,
         times_unix_us: HashSet::new(),
         earliest_local: None,
+        last_decoded: None,
     };
     let mut last = reported;
     while last > plan.committed
         && let Some((header, before)) = transaction_at(subject.source, last)?
-        && !commits.contains(client, subject.name, &header).await?
+        && !commits.contains(client, subject, &header).await?
     {
         last = before;
     }
@@ -84,24 +93,49 @@ async fn plan_search(client: &Client, subject: &Subject<'_>) -> Result<(SearchPl
 }
 
 impl Commits {
-    async fn contains(&mut self, client: &Client, origin: &str, header: &Header) -> Result<bool> {
-        let lsn = header.commit_lsn;
+    async fn contains(
+        &mut self,
+        client: &Client,
+        subject: &Subject<'_>,
+        header: &Header,
+    ) -> Result<bool> {
+        let (lsn, origin) = (header.commit_lsn, subject.name);
         while !self.times_unix_us.contains(&header.commit_time.unix_us()) {
             if self.plan.excludes(header.commit_time, self.end, self.earliest_local) {
                 return Ok(false);
             }
             if self.end <= self.plan.first_xid {
-                tracing::warn!(
-                    "could not verify transaction {lsn} of replication origin {origin}, which counts as applied: \
-                     the server lacks older commit timestamps. Run `synapsedb verify` to compare the nodes"
-                );
-                break;
+                warn_unverified(origin, lsn, "the server lacks older commit timestamps");
+                return Ok(true);
             }
             self.read_window(client, origin)
                 .await
                 .with_context(|| format!("could not search for commit {lsn} of origin {origin}"))?;
         }
-        Ok(true)
+        if lsn <= subject.observed || !ties::has_tie(&subject.source.spool, header)? {
+            return Ok(true);
+        }
+        match self.decode(client, subject).await {
+            Ok(last) => Ok(lsn <= last),
+            Err(error) => {
+                warn_unverified(origin, lsn, &format!("its commit time is not unique: {error:#}"));
+                Ok(true)
+            }
+        }
+    }
+
+    /// Decoding omits only transactions that changed nothing on this node, which can be applied again.
+    async fn decode(&mut self, client: &Client, subject: &Subject<'_>) -> Result<Lsn> {
+        if let Some(last) = self.last_decoded {
+            return Ok(last);
+        }
+        ensure!(!subject.source.is_restored, "a restored server cannot decode earlier commits");
+        let unconfirmed =
+            ties::last_unconfirmed(client, subject.server, subject.slot, subject.name).await?;
+        // Must be read after the slot was copied, because the publisher continues to confirm commits.
+        let confirmed =
+            subject.recent.map_or(Lsn::ZERO, |recent| recent.last_decoded(subject.source.origin));
+        Ok(*self.last_decoded.insert(unconfirmed.max(confirmed)))
     }
 
     async fn read_window(&mut self, client: &Client, origin: &str) -> Result<()> {
@@ -114,6 +148,13 @@ impl Commits {
         (self.end, self.window) = (first, (2 * self.window).min(WINDOW_MAX));
         Ok(())
     }
+}
+
+fn warn_unverified(origin: &str, lsn: Lsn, reason: &str) {
+    tracing::warn!(
+        "could not verify transaction {lsn} of replication origin {origin}, which counts as applied: {reason}. \
+         Run `synapsedb verify` to compare the nodes"
+    );
 }
 
 /// The transaction at a position, and the preceding position. `None` if the spool lacks the transaction, in which case

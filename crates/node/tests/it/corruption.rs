@@ -136,18 +136,30 @@ async fn aborted_progress_is_rewound_although_its_record_is_frozen() {
     aborted_progress_is_rewound(&cluster, age).await;
 }
 
+/// All rows have the same commit time. The table has no key, so a repeated transaction would add a row.
 async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_stopped: &str) {
     let (one, two) = (cluster.node(1), cluster.node(2));
-    one.sql("create table told (id int primary key); insert into told values (1)").await;
+    one.sql("create table told (id int)").await;
+    let (writer, time) = (agent(one).session().await, one.value("select now()").await);
+    let external = "select pg_replication_origin_create('tied');
+        select pg_replication_origin_session_setup('tied')";
+    writer.rows(external).await.unwrap();
+    let insert = |id: u32, lsn: &str| {
+        format!(
+            "insert into public.told values ({id}); select pg_replication_origin_xact_setup('{lsn}', '{time}')"
+        )
+    };
+    writer.rows(&insert(1, "0/1")).await.unwrap();
     cluster.all_show("select count(*) from told", &["1"]).await;
     // Node 2 gets rows and cannot apply them.
     let lock = agent(two).session().await;
     lock.rows("begin; lock table told in exclusive mode").await.unwrap();
-    let mut written = String::new();
+    let mut starts = Vec::new();
     for id in 2..=4 {
-        written = one.value("select pg_current_wal_insert_lsn()::text").await;
-        one.sql(&format!("insert into told values ({id})")).await;
+        starts.push(one.value("select pg_current_wal_insert_lsn()::text").await);
+        writer.rows(&insert(id, "0/1")).await.unwrap();
     }
+    let written = &starts[2];
     let mut received = String::new();
     eventually("node 2 has received the rows", NOTICED, async || {
         let status = two.http(HttpPort::Raft, "/replication/status").await;
@@ -173,6 +185,10 @@ async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_sto
         taken.map(|_| ()).map_err(|error| synapsedb_dev::client::words(&error))
     })
     .await;
+    // Row 2 commits without the agent's knowledge, and the later rows abort.
+    drop(lock);
+    liar.rows("set synchronous_commit = local").await.unwrap();
+    liar.rows(&insert(2, &starts[1])).await.unwrap();
     let lie = format!(
         "begin; select pg_current_xact_id();
          select pg_replication_origin_xact_setup('{received}', now()); rollback"
@@ -182,7 +198,7 @@ async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_sto
     let lied = liar.rows(told).await.unwrap() == [received];
     let version = "select current_setting('server_version_num')::int >= 160000";
     assert_eq!(lied, liar.rows(version).await.unwrap() == ["t"]);
-    drop((liar, lock));
+    drop(liar);
     two.start();
     cluster.all_show("select count(*) from told", &["4"]).await;
     cluster.assert_equal_rows().await;

@@ -711,7 +711,7 @@ impl<'a> Publisher<'a> {
             }
             OpenTransaction::Applied { origin: Some(origin), lsn } => {
                 self.position.applied(origin, lsn);
-                self.recent.history().decoded(origin, lsn);
+                self.recent.note_decoded_apply(origin, lsn);
             }
             OpenTransaction::Local { spooled: false, .. }
             | OpenTransaction::Applied { origin: None, .. }

@@ -66,6 +66,8 @@ pub struct RecentWrites {
     history: Mutex<History>,
     /// How far the local WAL has been decoded into it.
     decoded: watch::Sender<Lsn>,
+    /// The applied transactions that have been decoded since the spools were opened.
+    decoded_vector: Mutex<VersionVector>,
     undecoded: Mutex<UndecodedVisibility>,
     /// The origins, including this node, whose spools have been read at startup.
     rebuilt: watch::Sender<BTreeSet<NodeId>>,
@@ -116,6 +118,7 @@ impl RecentWrites {
         Self {
             history: Mutex::new(History::new(config.arrivals_max).with_overflow(overflow)),
             decoded: watch::Sender::new(Lsn::ZERO),
+            decoded_vector: Mutex::new(VersionVector::new()),
             undecoded: Mutex::default(),
             rebuilt: watch::Sender::new(BTreeSet::new()),
             own_commits: OwnCommits::default(),
@@ -138,6 +141,17 @@ impl RecentWrites {
     /// Locks the index. The guard must not be held across an await.
     pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock()
+    }
+
+    /// Records that the local WAL contains the applied transaction `lsn` of `origin`.
+    pub fn note_decoded_apply(&self, origin: NodeId, lsn: Lsn) {
+        self.decoded_vector.lock().advance(origin, lsn);
+        self.history().decoded(origin, lsn);
+    }
+
+    /// The last applied transaction of `origin` that has been decoded since the spools were opened.
+    pub fn last_decoded(&self, origin: NodeId) -> Lsn {
+        self.decoded_vector.lock().get(origin)
     }
 
     /// The header in the first frame of a transaction of `origin`, with everything that the transaction had seen.

@@ -171,7 +171,8 @@ pub(super) async fn verify_progress(manager: &Manager, entry: &Entry) -> Result<
             opened => opened?,
         };
         let source = Source { origin, incarnation, spool, is_restored: false };
-        synapsedb_apply::verify_progress(node, entry.id, &source, observed.get(origin)).await?;
+        synapsedb_apply::verify_progress(node, entry.id, &source, observed.get(origin), None)
+            .await?;
     }
     entry.state.lock().is_progress_verified = true;
     Ok(())
