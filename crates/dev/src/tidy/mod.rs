@@ -6,6 +6,7 @@
 mod architecture;
 mod catalog_writes;
 mod documents;
+mod jit;
 mod layers;
 mod lexer;
 mod rust;
@@ -87,6 +88,7 @@ pub fn judge(files: &[Source]) -> Vec<Finding> {
             findings.extend(architecture::check(file));
         }
         findings.extend(catalog_writes::check(file));
+        findings.extend(jit::check(file));
         findings.extend(documents::no_machine_paths(file));
     }
     findings.extend(architecture::components(files));

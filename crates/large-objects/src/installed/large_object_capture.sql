@@ -29,7 +29,7 @@ end
 $votes$;
 
 create or replace function synapsedb.publish_large_object_attributes(object oid, latest uuid) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set synapsedb.is_capturing = on as $publish$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off set synapsedb.is_capturing = on as $publish$
 declare
     m synapsedb.large_object_metadata;
 begin
@@ -51,7 +51,7 @@ $publish$;
 
 -- Removes all generations of an object, and returns whether it was replicated.
 create or replace function synapsedb.publish_large_object_removal(object oid) returns boolean language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set synapsedb.is_capturing = on as $publish$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off set synapsedb.is_capturing = on as $publish$
 begin
     delete from synapsedb.large_object where loid = object;
     if not found then
@@ -65,7 +65,7 @@ $publish$;
 
 -- Publishes a complete object as a new generation.
 create or replace function synapsedb.publish_large_object(object oid) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set synapsedb.is_capturing = on as $publish$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off set synapsedb.is_capturing = on as $publish$
 declare
     latest constant uuid := gen_random_uuid();
 begin
@@ -83,7 +83,7 @@ $publish$;
 -- The requested OID, or for 0 an unused one that no other node assigns: the server's OID counter, mapped to every sixteenth
 -- value from 2^30. A sequence would change the session's lastval().
 create or replace function synapsedb.large_object_oid(requested oid) returns oid language plpgsql strict security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $oid$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $oid$
 declare
     per_node constant integer := 201326592;
     first bigint;
@@ -106,7 +106,7 @@ end
 $oid$;
 
 create or replace function synapsedb.capture_lo_create(object oid) returns oid language plpgsql strict security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $capture$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $capture$
 begin
     if not exists (select from pg_largeobject_metadata where oid = object and synapsedb.is_own_xid(xmin)) then
         null;
@@ -122,7 +122,7 @@ $capture$;
 -- Publishes the pages of a byte range. A null length means that the object was truncated at `start`.
 create or replace function synapsedb.capture_lo_range(object oid, start bigint, length integer) returns void
 language plpgsql security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set synapsedb.is_capturing = on as $capture$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off set synapsedb.is_capturing = on as $capture$
 declare
     page_bytes constant integer := current_setting('block_size')::integer / 4;
     first constant bigint := start / page_bytes;
@@ -211,7 +211,7 @@ $capture$;
 
 create or replace function synapsedb.capture_lo_unlink(result integer, object oid) returns integer
 language plpgsql strict security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off set synapsedb.is_capturing = on as $capture$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off set synapsedb.is_capturing = on as $capture$
 begin
     -- lo_unlink() ignores the transaction's snapshot, which may show an earlier version of the object, or none.
     if exists (select from pg_largeobject_metadata where oid = object) then
@@ -245,7 +245,7 @@ call synapsedb.ensure_view('synapsedb.altered_large_object', $query$
 $query$);
 
 create or replace function synapsedb.publish_altered_large_object(object oid) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $publish$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $publish$
 begin
     perform synapsedb.publish_large_object_attributes(object, synapsedb.lock_large_object(object))
         from synapsedb.altered_large_object where loid = object;

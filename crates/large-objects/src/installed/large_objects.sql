@@ -94,14 +94,14 @@ $repair$;
 
 -- The current generation of an object, which cannot change until the transaction ends. Null if the object is not replicated.
 create or replace function synapsedb.lock_large_object(object oid) returns uuid
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $lock$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $lock$
 begin
     return (select generation from synapsedb.large_object where loid = object for no key update);
 end
 $lock$;
 
 create or replace function synapsedb.apply_large_object() returns trigger language plpgsql security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $apply$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $apply$
 declare
     object constant oid := coalesce(new.loid, old.loid);
     latest constant uuid := synapsedb.lock_large_object(object);
@@ -121,7 +121,7 @@ end
 $apply$;
 
 create or replace function synapsedb.apply_large_object_page() returns trigger language plpgsql security definer
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $apply$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $apply$
 declare
     page constant synapsedb.large_object_page := case tg_op when 'DELETE' then old else new end;
 begin

@@ -4,7 +4,7 @@
 -- Replaces an object's metadata in the catalogs; a null owner removes it. lo_unlink() and ALTER LARGE OBJECT would take a lock
 -- for each object, and GRANT cannot name a grantor.
 create or replace function synapsedb.store_large_object_metadata(object oid, owner text, privileges jsonb, comment text)
-returns void language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $store$
+returns void language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $store$
 declare
     class constant oid := 'pg_largeobject'::regclass;
     database constant oid := (select oid from pg_database where datname = current_database());
@@ -29,7 +29,7 @@ $store$;
 -- Replaces a page; null content removes it. lo_put() cannot remove or shorten a page, and needs the object's metadata, which
 -- may arrive later.
 create or replace function synapsedb.store_large_object_page(object oid, number integer, content bytea) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $store$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $store$
 begin
     delete from pg_largeobject where (loid, pageno) = (object, number);
     insert into pg_largeobject select object, number, content where content is not null;
@@ -38,7 +38,7 @@ $store$;
 
 -- Replaces all pages of an object with those of a generation; a null generation removes them.
 create or replace function synapsedb.store_large_object_pages(object oid, latest uuid) returns void
-language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off as $store$
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $store$
 begin
     delete from pg_largeobject where loid = object;
     insert into pg_largeobject

@@ -4,7 +4,7 @@
 create unlogged table if not exists synapsedb.pending_gate ();
 
 create or replace function synapsedb.queue_gate_trigger() returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $queue$
 declare
     place tid;
 begin

@@ -41,7 +41,7 @@ create or replace function synapsedb.owns_shard(shard integer) returns boolean l
 create unlogged table if not exists synapsedb.pending_vote (is_probe boolean not null);
 
 create or replace function synapsedb.queue_vote_check(is_probe boolean) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $queue$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $queue$
 declare
     place tid;
 begin

@@ -26,7 +26,7 @@ $index$;
 create table if not exists synapsedb.stream_control (instruction text not null, id bigint primary key);
 
 create or replace function synapsedb.control_stream(instruction text) returns void language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $control$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $control$
 declare
     place tid;
 begin
@@ -450,7 +450,7 @@ $related$;
 
 -- All pending conditions of a table in batches, if `wanted` is one of them.
 create or replace function synapsedb.take_pending(target regclass, wanted text) returns table (shards bigint, condition text) language plpgsql
-set search_path = pg_catalog, pg_temp set enable_seqscan = off as $take$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $take$
 begin
     if (select pending from synapsedb.borrowed_row where (xid, relation, key) = (pg_current_xact_id(), target, wanted collate "C")) <> 0 then
         return query select bit_or(pending), '(' || string_agg(key, ' or ') || ')' collate "default" from (
