@@ -92,7 +92,7 @@ fn attach_with_debian_layout(node: &synapsedb_dev::Node) {
     );
 }
 
-/// Node 2 configures archiving in every file that a copy receives.
+/// Node 2 configures archiving in every file that a copy receives, and has a subscription.
 async fn join_copy_of_archiving_node(cluster: &mut synapsedb_dev::Cluster) {
     let (source, archiving) = (cluster.node(2), "archive_mode = on\narchive_command = 'true'\n");
     let data = source.pgdata();
@@ -102,11 +102,16 @@ async fn join_copy_of_archiving_node(cluster: &mut synapsedb_dev::Cluster) {
         std::fs::write(file, text).unwrap();
     }
     source.configure("postgres.settings.archive_command", "true");
+    let subscribe = "create subscription feed connection 'host=/nonexistent' publication p with (connect = false)";
+    source.agent_server().sql(subscribe).await;
+    source.agent_server().sql("alter subscription feed enable").await;
     cluster.join(Some(2));
     cluster.wait_ready().await;
     let inherited = "select count(*) from pg_file_settings where name like 'archive%'";
     assert_eq!(cluster.node(3).agent_server().value(inherited).await, "0");
     assert_eq!(cluster.node(3).value("show work_mem").await, "7MB");
+    let uses_slot = "select subenabled or subslotname is not null from pg_subscription";
+    assert_eq!(cluster.node(3).agent_server().value(uses_slot).await, "f");
 }
 
 #[tokio::test(flavor = "multi_thread")]

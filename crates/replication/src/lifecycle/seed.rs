@@ -61,6 +61,9 @@ pub async fn adopt(
     }
     client.batch_execute(include_str!("sql/seed_databases.sql")).await?;
     client.batch_execute(include_str!("sql/seed_subscriptions.sql")).await?;
+    if copied.node != identity.node {
+        client.batch_execute(include_str!("sql/seed_disable_subscriptions.sql")).await?;
+    }
     let source = i32::from(copied.node.get());
     client
         .query_one(include_str!("sql/seed_inherit.sql"), &[&source])
