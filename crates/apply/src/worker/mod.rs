@@ -234,13 +234,12 @@ impl<'a> ApplyWorker<'a> {
         Ok(())
     }
 
-    /// Like [`Pipeline::notice_change`], but first waits for the transactions in flight.
+    /// Like [`Pipeline::notice_change`], but first waits for the transactions in flight. If one of them fails, the
+    /// change must remain unnoticed, so that the next call invalidates the plans.
     async fn notice_catalog(&mut self) -> ApplyResult<()> {
-        if self.pipeline.input.is_between_transactions()
-            && self.pipeline.plans.notice(self.recent.catalog())
-        {
+        if self.pipeline.input.is_between_transactions() && self.pipeline.catalog_has_changed() {
             self.flush().await?;
-            self.pipeline.plans.invalidate();
+            self.pipeline.notice_change();
             self.triggers.schedule_check();
         }
         Ok(())
@@ -261,10 +260,13 @@ impl<'a> ApplyWorker<'a> {
                 self.pipeline.handle_outcome(outcome)?;
             }
             if self.pipeline.input.is_between_transactions()
-                && let Some(retry) = self.recent.retries.take(self.source.origin)
+                && self.recent.retries.has_any(self.source.origin)
             {
+                // The retry stays queued if a transaction in flight fails.
                 self.flush().await?;
-                self.resolver.retry(&mut self.pipeline, &mut self.catalog, retry).await?;
+                if let Some(retry) = self.recent.retries.take(self.source.origin) {
+                    self.resolver.retry(&mut self.pipeline, &mut self.catalog, retry).await?;
+                }
             }
             self.pipeline.poll_pool().await?;
             self.pipeline.make_room().await?;

@@ -103,7 +103,7 @@ impl Retries {
     }
 
     /// Whether an apply worker has a retry queued.
-    pub(crate) fn has_any(&self, origin: NodeId) -> bool {
+    pub fn has_any(&self, origin: NodeId) -> bool {
         let waiting = self.waiting.lock();
         let any = |lane: Option<NodeId>| waiting.get(&lane).is_some_and(|of| !of.is_empty());
         any(Some(origin)) || any(None)

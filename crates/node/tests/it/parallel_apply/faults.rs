@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
-use super::fixture::{assert_exact_copies, parallel, repeated, start};
+use super::fixture::{DEPOSIT, assert_exact_copies, catch_up, parallel, repeated, run, start};
 use super::gate::{Gate, Point};
 use crate::NOTICED;
 
@@ -14,6 +14,7 @@ async fn each_transaction_is_applied_once_and_readers_see_prefixes() {
     let cluster =
         start(|cluster| cluster.node(2).configure("replication.apply_group_max", 1)).await;
     Gate::install(cluster.node(2)).await;
+    a_fallback_does_not_hide_a_catalog_change(&cluster).await;
     interrupt_commits(&cluster).await;
 
     // Unlike node 2, node 3 forms groups.
@@ -32,6 +33,29 @@ async fn each_transaction_is_applied_once_and_readers_see_prefixes() {
     };
     tokio::join!(write(1), write(2), faults, read_prefixes(replica, &is_done));
     assert_exact_copies(&cluster).await;
+}
+
+/// The group fails while the apply worker waits for it in order to invalidate its plans.
+async fn a_fallback_does_not_hide_a_catalog_change(cluster: &Cluster) {
+    let schema = "create table counter (id int primary key, n int); alter table counter replica identity full;
+                  insert into counter values (1, 0)";
+    run(cluster, schema).await;
+    let count = "update counter set n = n + 1";
+    let gate = Gate::hold(cluster, Point::BeforeOrigin, &[count]).await;
+    cluster.node(2).sql("select synapsedb.set_policy('counter', 'merge_columns')").await;
+    cluster
+        .all_show(
+            "select count(*) from synapsedb.policies() where policy = 'merge_columns'",
+            &["1"],
+        )
+        .await;
+    cluster.node(1).sql(DEPOSIT).await;
+    // Gives node 2 the time to receive the deposit.
+    cluster.node(1).sql("select pg_sleep(0.3)").await;
+    gate.signal("pg_cancel_backend").await;
+    drop(gate);
+    catch_up(cluster).await;
+    assert_eq!(run(cluster, &repeated(3, count)).await, 0, "the policy was ignored");
 }
 
 /// From PostgreSQL 16 on, an abort at this point advances the origin's progress.
