@@ -13,6 +13,7 @@
 mod arrivals;
 mod commits;
 mod forgetting;
+mod in_flight;
 mod index;
 mod policies;
 mod run;
@@ -135,6 +136,8 @@ pub struct History {
     truncates: BTreeMap<Digest, Vec<Truncate>>,
     /// Rows that were inserted here by remote transactions which the decoding of the own WAL has not passed yet.
     arrivals: RemoteInserts,
+    /// The last transaction that each running apply worker has started since its last rollback.
+    started: VersionVector,
     /// Changes of tables' policies that a write may still come without.
     policies: BTreeMap<Digest, Epochs>,
     /// For the copies that substitutes have published, the nodes on which their transactions ran.

@@ -12,7 +12,7 @@ use synapsedb_core::history::{Digest, WriteScope};
 use synapsedb_ddl::{Ddl, PREFIX as DDL_PREFIX};
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_replica::placement::filter::Disposition;
-use synapsedb_replica::recent::{self, relation_id};
+use synapsedb_replica::recent::relation_id;
 use synapsedb_spool::{Frame, Header, LARGE_BYTES};
 
 use crate::catalog::Catalog;
@@ -81,7 +81,7 @@ impl FastPath {
         let mut history = pipeline.recent.history();
         let whole = sql_bound(pipeline.input.seen_until(&history, header, WriteScope::Row)).into();
         self.arrival = Arrival::Complete { whole, partial: None };
-        recent::note_commit(&mut history, pipeline.source.origin, header, true);
+        pipeline.input.record_commit(&mut history, header, true);
     }
 
     pub(crate) async fn end(&mut self, pipeline: &mut Pipeline<'_>) -> ApplyResult<()> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use synapsedb_core::change::Change;
-use synapsedb_core::history::Writer;
+use synapsedb_core::history::{History, Writer};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_pg::pgoutput::{self, Message};
@@ -133,6 +133,13 @@ impl<'a> Input<'a> {
     /// After a failure, returns to the last transaction that the server has applied.
     pub(crate) fn rewind(&mut self, position: (Lsn, FrameFeed)) {
         (self.sent, self.feed) = position;
+        self.recent.history().abort_apply(self.source.origin);
+    }
+
+    /// Records a commit in the conflict history. The transaction is in flight until it is applied or the input rewinds.
+    pub(crate) fn record_commit(&self, history: &mut History, header: &Header, is_alone: bool) {
+        history.start_apply(self.source.origin, header.commit_lsn);
+        recent::note_commit(history, self.source.origin, header, is_alone);
     }
 
     /// Decodes a message of the spool.
@@ -178,6 +185,12 @@ impl<'a> Input<'a> {
     /// The error that sends a transaction with a possible conflict to the slow path.
     pub(crate) fn refuse_conflict(&self) -> ApplyError {
         self.refuse("the transaction conflicts with a concurrent write")
+    }
+}
+
+impl Drop for Input<'_> {
+    fn drop(&mut self) {
+        self.recent.history().abort_apply(self.source.origin);
     }
 }
 

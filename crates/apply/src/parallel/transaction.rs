@@ -10,7 +10,7 @@ use synapsedb_core::history::{Digest, WriteScope};
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_replica::placement::filter::Disposition;
-use synapsedb_replica::recent::{self, old_values, outcome, relation_id};
+use synapsedb_replica::recent::{old_values, outcome, relation_id};
 use synapsedb_replica::terms::marker::Marker;
 use synapsedb_replica::writer_settings;
 use synapsedb_spool::{Frame, Header};
@@ -78,7 +78,7 @@ impl<'f> SafeTransaction<'f> {
         let scope = if omits_values { WriteScope::Part } else { WriteScope::Row };
         let mut history = pipeline.recent.history();
         let bound = pipeline.input.seen_until(&history, header, scope);
-        recent::note_commit(&mut history, pipeline.source.origin, header, self.is_alone);
+        pipeline.input.record_commit(&mut history, header, self.is_alone);
         drop(history);
         let writer = history_writer(pipeline.source.origin, header);
         let may_conflict = self

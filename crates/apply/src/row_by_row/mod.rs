@@ -7,6 +7,7 @@
 mod conflict_log;
 mod keyless_sets;
 mod logged_row;
+mod losers;
 mod name_clash;
 mod original_transaction;
 mod policy;
@@ -28,7 +29,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_ddl::{self as ddl, Ddl, PREFIX as DDL_PREFIX};
 use synapsedb_pg::pgoutput::Message;
 use synapsedb_pg::wire::backend::ServerError;
-use synapsedb_replica::recent::{self, policies};
+use synapsedb_replica::recent::policies;
 use synapsedb_replica::this_node::clock::sql_time;
 use synapsedb_spool::{Frame, Header};
 
@@ -39,6 +40,7 @@ use crate::other_shards::OtherShards;
 use crate::pipeline::Pipeline;
 use crate::session::{Parameter, StatementResult};
 use keyless_sets::KeylessSets;
+use losers::LosersInFlight;
 use name_clash::NameClashes;
 use original_transaction::plan_of_change;
 use policy::PolicyResolver;
@@ -60,6 +62,7 @@ pub(crate) struct Resolver {
     policies: PolicyResolver,
     sets: KeylessSets,
     clashes: NameClashes,
+    losers: LosersInFlight,
 }
 
 /// When constraints that can be deferred are checked.
@@ -85,6 +88,8 @@ pub(crate) enum AttemptOutcome {
     Applied,
     /// A change could not be applied, possibly because its plan is outdated.
     RetryWithFreshPlans,
+    /// Transactions of other origins must end first.
+    AwaitsLosers,
     /// Local writes must commit first.
     NeedsLocalWrites,
     /// The server refused the commit.
@@ -99,6 +104,10 @@ impl Resolver {
 
     pub(crate) fn local_writes(&mut self) -> &mut LocalWrites {
         self.rows.local_writes()
+    }
+
+    pub(crate) fn losers(&mut self) -> &mut LosersInFlight {
+        &mut self.losers
     }
 
     /// Attempts to apply the transaction that begins with `first`. Unless it is applied, the caller must roll back.
@@ -137,6 +146,9 @@ impl Resolver {
         if !self.flush_sets(pipeline, catalog, plans).await? {
             return Ok(AttemptOutcome::RetryWithFreshPlans);
         }
+        if !self.losers.is_empty() {
+            return Ok(AttemptOutcome::AwaitsLosers);
+        }
         if !self.rows.local_writes().is_empty() {
             return Ok(AttemptOutcome::NeedsLocalWrites);
         }
@@ -170,8 +182,7 @@ impl Resolver {
             Constraints::Immediate => "set constraints all immediate",
         };
         if !self.replay.is_active() {
-            let origin = pipeline.source.origin;
-            recent::note_commit(&mut pipeline.recent.history(), origin, header, true);
+            pipeline.input.record_commit(&mut pipeline.recent.history(), header, true);
             pipeline.input.open(header);
         } else {
             pipeline.input.reopen(header);
@@ -295,10 +306,15 @@ impl Resolver {
         Ok(())
     }
 
-    fn record_in_history(&self, pipeline: &Pipeline<'_>, plan: usize, change: &Change<'_>) {
+    fn record_in_history(&mut self, pipeline: &Pipeline<'_>, plan: usize, change: &Change<'_>) {
         let Some(header) = pipeline.input.header() else { return };
         let writer = history_writer(self.replay.origin(pipeline.source), header);
         pipeline.plans[plan].record(pipeline.recent, &writer, std::slice::from_ref(change));
+        if let Some(keys) = &pipeline.plans[plan].keys
+            && !self.replay.is_active()
+        {
+            self.losers.add(pipeline.recent, keys, change, &writer);
+        }
     }
 
     /// Skips a statement that has already taken effect, because a user ran it on both nodes.

@@ -291,7 +291,7 @@ fn record_in_run(
         false => WriteScope::Row,
     };
     let bound = pipeline.input.seen_until(&history, header, replaces);
-    recent::note_commit(&mut history, pipeline.source.origin, header, false);
+    pipeline.input.record_commit(&mut history, header, false);
     Some(bound)
 }
 

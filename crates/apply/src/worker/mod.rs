@@ -361,6 +361,11 @@ impl<'a> ApplyWorker<'a> {
                     self.pipeline.committed(header.commit_lsn);
                     return Ok(());
                 }
+                AttemptOutcome::AwaitsLosers => {
+                    self.pipeline.roll_back().await?;
+                    self.recover().await?;
+                    self.resolver.losers().wait(self.recent, header.commit_lsn).await;
+                }
                 AttemptOutcome::NeedsLocalWrites => {
                     self.pipeline.run_required("rollback", &[]).await?;
                     self.resolver.local_writes().commit(&mut self.pipeline).await?;

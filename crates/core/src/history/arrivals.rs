@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::Digest;
+use super::{Digest, Writer};
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
@@ -82,6 +82,24 @@ impl RemoteInserts {
         let arrived = self.sorted.range(..(row, version)).rev();
         for (_, arrived) in arrived.take_while(|(arrived, _)| *arrived == row) {
             older.advance(arrived.origin, arrived.lsn);
+        }
+        older
+    }
+
+    /// Like [`Self::older`], for the recorded inserts that `writer` had not seen.
+    pub(super) fn older_unseen(&mut self, row: Digest, writer: &Writer<'_>) -> VersionVector {
+        let mut older = VersionVector::new();
+        // A single origin can insert and delete one key very often.
+        let mut latest = self.queues.values().filter_map(|queue| queue.rows.back());
+        if latest.all(|(_, version)| version.origin == writer.version.origin) {
+            return older;
+        }
+        self.sort();
+        let arrived = self.sorted.range(..(row, writer.version)).rev();
+        for (_, version) in arrived.take_while(|(arrived, _)| *arrived == row) {
+            if !writer.has_seen(version) {
+                older.advance(version.origin, version.lsn);
+            }
         }
         older
     }

@@ -324,8 +324,7 @@ fn note_places(
             let mut closely = false;
             match before.filter(|before| *before != row) {
                 Some(before) => {
-                    closely |=
-                        history.deleted(before, writer.version) && side == WriteSource::Local;
+                    closely |= note_delete(history, before, writer, side);
                     closely |= note_new(history, keys, new, writer, side);
                 }
                 None => {
@@ -337,11 +336,20 @@ fn note_places(
             closely
         }
         Change::Delete { old, .. } => match keys.row(old_values(old)) {
-            Some(row) => history.deleted(row, writer.version) && side == WriteSource::Local,
+            Some(row) => note_delete(history, row, writer, side),
             None => false,
         },
         Change::Truncate { .. } => false,
     }
+}
+
+fn note_delete(history: &mut History, row: Digest, writer: &Writer<'_>, side: WriteSource) -> bool {
+    history.deleted(row, writer.version)
+        && match side {
+            WriteSource::Local => true,
+            WriteSource::Remote => !history.losing_inserts(row, writer).is_empty(),
+            WriteSource::Known => false,
+        }
 }
 
 fn note_new(

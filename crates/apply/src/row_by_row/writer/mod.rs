@@ -92,7 +92,11 @@ impl RowWriter {
             match &here {
                 Some(here) if here.overtaken => return Ok(()),
                 Some(_) => {}
-                None => target.await_decoded().await?,
+                None => {
+                    // An update can insert the row too, and a later delete must then wait for it.
+                    target.recent.history().arrived(row, incoming);
+                    target.await_decoded().await?;
+                }
             }
             target.ensure_no_policy().await?;
             let holds = self.remove_unique_conflicts(target, new, incoming).await?;

@@ -5,4 +5,5 @@ mod faults;
 mod fixture;
 mod gate;
 mod histories;
+mod origins;
 mod schemas;
