@@ -18,6 +18,9 @@ pub trait ShardService: Send + Sync {
     /// The catalog, if tables are distributed. It may lack the latest DDL.
     fn catalog(&self, database: DatabaseId) -> Option<Arc<Catalog>>;
 
+    /// Reports that a server has partially stored tables, which this agent does not know until it has read a catalog.
+    fn expect_partial_tables(&self, database: DatabaseId);
+
     /// Waits briefly until a node shows everything that any owner has acknowledged, and returns that node's catalog.
     fn catch_up(
         &self,

@@ -36,6 +36,15 @@ impl Routing {
         })
     }
 
+    /// Makes transactions wait for a catalog, unless one without partially stored tables has been read.
+    pub(crate) fn expect_partial_tables(&self) {
+        if !self.is_sharded.load(Ordering::Acquire) {
+            let analyzed = self.analyzed.lock();
+            self.is_sharded
+                .fetch_or(analyzed.0 == 0 || analyzed.1.partial.is_some(), Ordering::AcqRel);
+        }
+    }
+
     pub(crate) fn owner(&self, node: NodeId) -> Arc<Owner> {
         self.owners.lock().entry(node).or_default().clone()
     }

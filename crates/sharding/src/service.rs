@@ -185,6 +185,10 @@ impl ShardService for Handle {
         self.routing(database).catalog()
     }
 
+    fn expect_partial_tables(&self, database: DatabaseId) {
+        self.routing(database).expect_partial_tables();
+    }
+
     fn catch_up_to(
         &self,
         database: DatabaseId,

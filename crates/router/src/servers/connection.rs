@@ -82,6 +82,8 @@ pub(crate) struct Connection {
     pub(crate) starts_read_committed: bool,
     /// Its initial `client_min_messages` is `error`.
     pub(crate) starts_without_warnings: bool,
+    /// Its database had partially stored tables when it was opened.
+    pub(crate) starts_with_partial_tables: bool,
     /// The wait of one of the router's own commits was canceled.
     pub(crate) has_canceled_wait: bool,
     pub(crate) sequence_function: Option<u32>,
@@ -210,7 +212,8 @@ impl Connection {
                 self.starts_without_warnings = column(2) == Some("error");
                 self.initial_role = column(3).map(str::to_owned);
                 self.has_login_trigger = column(4) == Some("t");
-                self.sequence_function = column(5).and_then(|oid| oid.parse().ok());
+                self.starts_with_partial_tables = column(5) == Some("t");
+                self.sequence_function = column(6).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -514,6 +517,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         starts_repeatable: false,
         starts_read_committed: false,
         starts_without_warnings: false,
+        starts_with_partial_tables: false,
         has_canceled_wait: false,
         sequence_function: None,
         residue: None,

@@ -293,7 +293,12 @@ impl Forwarder<'_, '_> {
     }
 
     pub(super) fn latest_catalog(&self) -> Option<Arc<Catalog>> {
-        self.context.cluster().shards.as_ref()?.catalog(self.context.database_id()?)
+        let (service, database) =
+            (self.context.cluster().shards.as_ref()?, self.context.database_id()?);
+        if self.server.starts_with_partial_tables {
+            service.expect_partial_tables(database);
+        }
+        service.catalog(database)
     }
 
     /// The current value of `synapsedb.shard_key`.

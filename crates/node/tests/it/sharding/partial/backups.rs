@@ -5,7 +5,7 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 use super::{assert_references, assert_stored, await_owners, await_placement, distribute};
 use crate::NOTICED;
 use crate::sharding::faults::command;
-use crate::sharding::{Sharded, retry};
+use crate::sharding::{Sharded, retry, run};
 
 const SETUP: &str = "create type mood as enum ('calm');
     create extension citext;
@@ -62,6 +62,9 @@ async fn a_restore_has_every_shard_as_of_its_target() {
     assert_eq!(dump.lines().filter(|line| line.contains('\t')).count(), 30);
 
     crate::backup::restore(cluster, &time[0]).await;
+    // The agents may not have read their catalogs yet.
+    let first = run(&sharded.session().await, "select count(*) from late").await;
+    assert!(!format!("{first:?}").contains("the placement of table"), "{first:?}");
     assert_eq!(retry(&sharded.session().await, ROWS).await, expected);
     cluster.all_show("select relchecks from pg_class where relname = 'labeled'", &["1"]).await;
     let relaxed = "create or replace function lowest() returns int stable return 0";
