@@ -37,7 +37,7 @@ begin
         return true;
     end if;
     if strpos(stack, chr(10)) > 0 and permit ->> 'depth' is distinct from 'any' then
-        if synapsedb.is_internal_read(target, stack) then
+        if synapsedb.is_internal_read(target, stack) or synapsedb.has_only_utilities(stack) or synapsedb.is_in_maintenance(target) then
             return true;
         end if;
     elsif permit is null then
@@ -74,15 +74,62 @@ begin
         return strpos(statement, branch) > 0 and strpos(statement, format(' from %s t where ', target)) > 0;
     elsif strpos(statement, 'SELECT fk."') > 0 then
         return synapsedb.is_key_validation(target, stack);
-    elsif stack ~* e'^[^\n]*\nSQL statement "[[:space:]]*(alter[[:space:]]+table|create[[:space:]]+(unique[[:space:]]+)?index)[[:space:]][^;]*$' then
-        -- An index build in a routine or DO block. The functions that it calls add their own lines.
-        return true;
     end if;
     return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE) ONLY ".* OPERATOR[(]'
         or statement !~ '^SQL function' and (substring(substr(stack, strpos(stack, chr(10))) from '(?n)^.{0,20}PL/pgSQL.*')
             ~ 'synapsedb"?[.]"?[a-z0-9_]+"?[(]') is true;
 end
 $internal$;
+
+-- Whether PostgreSQL reports that this backend analyzes the table, or is about to fill a new index of it. Both evaluate the guard
+-- without a query. The functions of an index run in a later phase, or for the first time before the index exists.
+create or replace function synapsedb.is_in_maintenance(target oid) returns boolean language plpgsql stable security definer parallel safe
+set search_path = pg_catalog, pg_temp as $maintenance$
+begin
+    perform pg_stat_clear_snapshot();
+    return exists (select from pg_stat_progress_analyze where (pid, relid) = (pg_backend_pid(), target))
+        or exists (select from pg_stat_progress_create_index where (pid, relid, phase) = (pg_backend_pid(), target, 'initializing'))
+            and exists (select from pg_lock_status() where (pid, mode) = (pg_backend_pid(), 'AccessExclusiveLock')
+                and case when pg_index_has_property(relation, 'index_scan') is not null then pg_relation_size(relation) = 0 end);
+end
+$maintenance$;
+
+-- Whether the innermost query string of the guard's context only alters, indexes and analyzes tables. PostgreSQL reports no progress
+-- when ALTER TABLE rebuilds an index. The functions that these commands call add their own lines.
+create or replace function synapsedb.has_only_utilities(stack text) returns boolean language plpgsql immutable parallel safe
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $utilities$
+declare
+    code text := split_part(substring(stack from '^[^\n]*\nSQL statement "(.*)'), e'"\nPL/pgSQL function ', 1);
+begin
+    -- With escapes, dollar quotes or nested comments, every semicolon counts as a separator.
+    if code !~ '[\\$]|/\*([^*]|\*+[^*/])*\**/\*' then
+        code := regexp_replace(code, '"[^"]*"|''[^'']*''|--[^\n\r]*|/\*([^*]|\*+[^*/])*\*+/', ' ', 'g');
+    end if;
+    return (select every(part ~* '^\s*((alter\s+table|create\s+(unique\s+)?index|analy[sz]e|cluster|reindex)\M|$)') is true
+        from string_to_table(code, ';') part);
+end
+$utilities$;
+
+-- Rejects a routine's insert into a shard that this node lacks, unless it is known to have no ON CONFLICT, which would miss the
+-- shard's rows. A trigger can learn that only from its `callers`: the first is the statement, or else the routine that contains it.
+create or replace function synapsedb.check_nested_insert(target regclass, callers text) returns void language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $insert$
+declare
+    first constant text := split_part(callers, chr(10), 1);
+    code text := callers;
+begin
+    if synapsedb.current_permit() is null or synapsedb.current_permit() ->> 'depth' = 'any' or first ~ '^(unnamed )?portal ' then
+        return;
+    elsif not starts_with(first, 'SQL statement "') then
+        select concat_ws(' ', callers, string_agg(concat(prosrc, pg_get_function_sqlbody(oid)), ' ')) into code from pg_proc
+        where oid >= 16384 and pronamespace <> 'synapsedb'::regnamespace
+            and case when strpos(first, proname) > 0 then first ~ synapsedb.name_pattern(proname) end;
+        -- The statement of a cursor can come from elsewhere.
+        perform synapsedb.reject_unplanned(target) where code ~* '\m(execute|refcursor)\M' and first ~ 'PL/pgSQL';
+    end if;
+    perform synapsedb.reject_unplanned(target) where code !~* '\m(insert|copy)\M' or code ~* '\mon\M.*\mconflict\M.*\mdo\M';
+end
+$insert$;
 
 -- Creates the missing guards, and drops the obsolete ones and the copies that CREATE TABLE (LIKE) has made.
 create or replace function synapsedb.refresh_guards() returns void language plpgsql set search_path = pg_catalog, pg_temp as $refresh$

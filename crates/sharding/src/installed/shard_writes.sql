@@ -79,11 +79,20 @@ create or replace function synapsedb.track_written(target regclass, shard intege
 language plpgsql set search_path = pg_catalog, pg_temp as $track$
 declare
     depth text;
+    stack text;
 begin
     -- The planner calls no guard for the target of an INSERT. Without a ticket, the router has not expected this write.
     if coalesce(current_setting('synapsedb.ticket', true), '') = '' and current_setting('synapsedb.permit', true) <> '' then
         depth := current_setting('synapsedb.permit')::jsonb ->> 'depth';
         perform synapsedb.reject_unplanned(target) where depth is null or depth = 'top' and pg_trigger_depth() > 1;
+    end if;
+    if old_key is null then
+        get diagnostics stack = pg_context;
+        -- Only a nested statement has lines after that of the table's trigger.
+        stack := substr(stack, strpos(stack, 'pg_synapsedb'));
+        if strpos(stack, chr(10)) > 0 then
+            perform synapsedb.check_nested_insert(target, substr(stack, strpos(stack, chr(10)) + 1));
+        end if;
     end if;
     perform synapsedb.require_votes(null, synapsedb.vote(shard));
     insert into synapsedb.borrowed_row (relation, key, shard, is_written)
