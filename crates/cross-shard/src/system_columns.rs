@@ -30,6 +30,13 @@ pub(crate) fn of(query: &Value, relation: &Value, compared: &[usize]) -> Vec<Sys
             clause == "sort_clause"
                 && list(&query["target_list"]).iter().any(|target| open(target).1["name"] == name)
         };
+        // PostgreSQL 18 has further names for the target.
+        let is_row_version = |name: &str| {
+            clause == "returning_clause"
+                && query["relation"] == *relation
+                && (matches!(name, "old" | "new")
+                    || list(&value["options"]).iter().any(|it| open(it).1["value"] == name))
+        };
         // With each node, whether an unqualified name can refer to the relation.
         let mut pending = vec![(value, true)];
         while let Some((node, is_innermost)) = pending.pop() {
@@ -37,7 +44,9 @@ pub(crate) fn of(query: &Value, relation: &Value, compared: &[usize]) -> Vec<Sys
             let has_table = fields["relation"].is_object()
                 || list(&fields["from_clause"]).iter().any(|item| open(item).0 == "RangeVar");
             if let Some((qualifier, name)) = column(kind, fields)
-                && qualifier.map_or(is_innermost && !is_output(name), |it| it == alias)
+                && qualifier.map_or(is_innermost && !is_output(name), |it| {
+                    it == alias || is_row_version(it)
+                })
             {
                 // In RETURNING, xmax distinguishes the inserted rows of an upsert from the updated rows.
                 let accepts_copy = name == "tableoid"

@@ -95,6 +95,8 @@ begin
         select string_agg(format('old.%I', own.attname), ', ') as before, string_agg(format('new.%I', own.attname), ', ') as after,
             -- The names of other operators, types and collations can change without DDL on the tables, so they are found at run time.
             string_agg(case when greatest(own.atttypid, other.atttypid, own.attcollation, other.attcollation) < 16384
+                    -- The PERIOD of a temporal key overlaps instead.
+                    and k.conpfeqop[place] in (select oid from pg_operator where oprname = '=')
                 then format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value)
                 else format(case when is_child then 'synapsedb.foreign_key_equality(%s, %s, %L, synapsedb.literal(%s), false)'
                     else 'synapsedb.foreign_key_equality(%s, %s, synapsedb.literal(%4$s), %3$L, true)' end,

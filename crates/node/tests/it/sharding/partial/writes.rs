@@ -90,9 +90,12 @@ async fn temporal_keys_and_unenforced_foreign_keys_work_on_postgresql_18() {
         create table booking (k int unique, during int4range, primary key (k, during without overlaps));
         create table remark (k int primary key references booking (k) not enforced,
             twice int generated always as (2 * k));
+        create table stay (k int, during int4range, primary key (k, during without overlaps));
+        create table visit (k int primary key, during int4range, foreign key (k, period during) references stay);
+        insert into stay select generate_series(1, 40), '[1,5)';
         insert into booking select generate_series(1, 40), '[1,5)'; insert into remark values (1)";
     retry(&session, tables).await;
-    distribute(&cluster, &[("booking", "k")], 2).await;
+    distribute(&cluster, &[("visit", "k"), ("stay", "k"), ("booking", "k")], 2).await;
     let writes = [
         "begin",
         "update booking set during = '[2,6)'",
@@ -111,6 +114,15 @@ async fn temporal_keys_and_unenforced_foreign_keys_work_on_postgresql_18() {
         "virtual generated column",
     )
     .await;
+    let visits = "insert into visit select generate_series(1, 40), '[3,4)'";
+    attempt(&session, &["begin", visits, "rollback"]).await.unwrap();
+    for (sql, reason) in [
+        ("insert into visit select generate_series(1, 40), '[3,9)'", "violates foreign key"),
+        ("delete from visit returning old.xmin", "system column"),
+        ("delete from visit returning with (old as gone) gone.ctid", "system column"),
+    ] {
+        assert_refused(&session, sql, reason).await;
+    }
     assert_stored(&cluster, "booking", 2).await;
 }
 
