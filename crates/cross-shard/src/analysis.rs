@@ -16,8 +16,8 @@ use crate::parameters::{Key, Parameters};
 use crate::pushdown::Pushdown;
 use crate::references::{Access, Finder, Reference, References};
 use crate::refusal::Refusal;
-use crate::system_columns;
 use crate::tokens::Tokens;
+use crate::{aliases, system_columns};
 
 /// How deeply views are expanded.
 const DEPTH_MAX: usize = 32;
@@ -40,8 +40,6 @@ pub struct Analysis {
     pub(crate) query: Option<Range<usize>>,
     /// The number and the position of each use of a parameter.
     parameters: Vec<(usize, usize)>,
-    /// The tables and positions of the columns that are qualified by a schema.
-    pub(crate) qualified_columns: Vec<(String, usize)>,
     /// Whether it is an EXPLAIN without ANALYZE.
     is_only_planned: bool,
     /// Whether it is a `COPY TO` of a table.
@@ -294,10 +292,8 @@ impl Analysis {
         };
         this.parameters = tree::find(statement, "ParamRef").into_iter().map(parameter).collect();
         this.parameters.sort_unstable();
-        for column in tree::find(statement, "ColumnRef") {
-            if let [_, table, _] = tree::names(&column["fields"])[..] {
-                this.qualified_columns.push((table.to_owned(), tree::location(column)));
-            }
+        if this.references.all.iter().any(|it| it.access == Access::Read) {
+            aliases::assign(known, statement, tokens, &mut this.references.all);
         }
         Ok(this)
     }

@@ -21,7 +21,7 @@ const TYPES: &str = "bool date float4 float8 int2 int4 int8 numeric timestamp ti
 const RELATIVE_TIMES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
 /// A condition that other nodes can evaluate for the rows `t` of a table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Filter {
     pub(crate) sql: String,
     /// See [`may_fail`].

@@ -6,12 +6,14 @@
 //! the server then resolves its names and conditions. What is not understood widens the selection of rows or is
 //! refused, and the server rejects every read that the [`Permit`] does not cover.
 //!
-//! **Layers:** `parameters` · `refusal` ← `encoding` · `expression` · `names` · `tokens` ← `scope` ←
-//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `analysis` ← `cache` ·
-//! `resolution` · `rewrite` · `unguarded` ← `permit`
+//! **Layers:** `collation` · `parameters` · `refusal` ← `encoding` · `expression` · `names` · `tokens` ← `scope` ←
+//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `aliases` ← `analysis` ←
+//! `cache` · `resolution` · `rewrite` · `unguarded` ← `permit`
 
+mod aliases;
 mod analysis;
 mod cache;
+mod collation;
 mod encoding;
 mod expression;
 mod grouping;

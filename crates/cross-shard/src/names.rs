@@ -57,7 +57,8 @@ impl<'a> Names<'a> {
     }
 }
 
-pub(crate) fn parse_relations(json: &str) -> Option<Relations> {
+/// The relations, and the result of `synapsedb.describe_collations()`.
+pub(crate) fn parse_relations(json: &str) -> Option<(Relations, Value)> {
     let relation = |(name, mut fields): (String, Value)| {
         let relation = Relation {
             table: serde_json::from_value(fields["table"].take()).ok()?,
@@ -67,7 +68,9 @@ pub(crate) fn parse_relations(json: &str) -> Option<Relations> {
         };
         Some((name, relation))
     };
-    serde_json::from_str::<BTreeMap<String, Value>>(json).ok()?.into_iter().map(relation).collect()
+    let mut entries: BTreeMap<String, Value> = serde_json::from_str(json).ok()?;
+    let collations = entries.remove("collations").unwrap_or_default();
+    Some((entries.into_iter().map(relation).collect::<Option<Relations>>()?, collations))
 }
 
 pub(crate) fn is_cte(name: &Value) -> bool {

@@ -10,6 +10,7 @@ use synapsedb_core::shard::schema::{Schema, Table};
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::tree::{self, built_in, fields, lacks, list, names, open, text};
 
+use crate::collation::Collations;
 use crate::encoding::Encoding;
 use crate::names::Relations;
 use crate::{expression, scope};
@@ -33,16 +34,17 @@ pub(crate) struct Scan<'a> {
     pub(crate) is_target: bool,
     /// The statement may lock its rows.
     pub(crate) is_locked: bool,
+    /// A condition was omitted because its collation is unknown.
+    pub(crate) lacks_collation: bool,
 }
 
-pub(crate) struct Reader<'a> {
+pub(crate) struct Reader<'a, 'c> {
     pub(crate) schema: &'a Schema,
     pub(crate) relations: &'a Relations,
     pub(crate) encoding: Encoding,
     /// The most rows that any Limit node reads, which a plan does not show.
     pub(crate) limit: Option<i64>,
-    /// Whether COLLATE may occur. A plan shows it as a cast.
-    pub(crate) has_collation: bool,
+    pub(crate) collations: Collations<'c>,
     /// Whether the statement may change a setting while it runs.
     pub(crate) changes_settings: bool,
 }
@@ -58,7 +60,7 @@ struct Context<'a> {
 
 /// Prints the expressions of one scan.
 struct Printer<'a> {
-    reader: &'a Reader<'a>,
+    reader: &'a Reader<'a, 'a>,
     table: &'a Table,
     alias: &'a str,
 }
@@ -94,7 +96,7 @@ impl Selection {
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Reader<'a, '_> {
     pub(crate) fn scans(&self, plans: &Value) -> Vec<Scan<'a>> {
         let mut scans = Vec::new();
         let mut pending: Vec<_> =
@@ -113,7 +115,7 @@ impl<'a> Reader<'a> {
                 "LockRows" => (context.is_locked, context.first) = (true, first),
                 "Result" if lacks(node, &["Filter"]) => context.first = first,
                 "Sort" => {
-                    let unsorted = first.filter(|(keys, _)| keys.is_empty() && !self.has_collation);
+                    let unsorted = first.filter(|(keys, _)| keys.is_empty());
                     context.first = unsorted.map(|(_, count)| (list(&node["Sort Key"]), count));
                 }
                 "Seq Scan" => scans.extend(self.scan(node, Context { first, ..context })),
@@ -130,10 +132,13 @@ impl<'a> Reader<'a> {
         let printer = Printer { reader: self, table, alias };
         let (mut shards, mut condition, mut first) =
             (ShardSet::ALL, "true".to_owned(), context.first);
-        let (mut fallback, mut is_complete) = (condition.clone(), true);
+        let (mut fallback, mut is_complete, mut lacks_collation) = (condition.clone(), true, false);
         for conjunct in node["Filter"].as_str().map(conjuncts).unwrap_or_default() {
             let node = parse("where", conjunct, "where_clause");
             match printer.print(&node).filter(|_| is_complete || !expression::may_fail(&node)) {
+                Some(_) if !self.collations.preserves_condition(&node) => {
+                    (first, is_complete, lacks_collation) = (None, false, true);
+                }
                 Some(sql) => {
                     condition = condition + " and " + &sql;
                     if !expression::may_fail(&node) {
@@ -146,7 +151,13 @@ impl<'a> Reader<'a> {
         }
         let first = first.and_then(|(keys, count)| Some((printer.order(keys)?, count)));
         let rows = Selection { shards, condition, fallback, first };
-        Some(Scan { table, rows, is_target: alias == context.target, is_locked: context.is_locked })
+        Some(Scan {
+            table,
+            rows,
+            is_target: alias == context.target,
+            is_locked: context.is_locked,
+            lacks_collation,
+        })
     }
 }
 
@@ -183,7 +194,6 @@ impl Printer<'_> {
             built_in(&cast["type_name"]["names"]) == "text"
                 && lacks(&cast["type_name"], &["array_bounds"])
                 && column.r#type.as_ref().is_some_and(|it| it.starts_with("character varying"))
-                && !self.reader.has_collation
         };
         cast.is_none_or(is_implicit).then_some(column.name.as_str())
     }
@@ -192,7 +202,8 @@ impl Printer<'_> {
         let key = |key: &Value| {
             let clause = parse("order by", text(key), "sort_clause");
             let sort = Some(open(&clause[0]).1)
-                .filter(|sort| fields(&sort["node"], "AConst").is_none())?;
+                .filter(|sort| fields(&sort["node"], "AConst").is_none())
+                .filter(|sort| self.reader.collations.preserves_order(&sort["node"]))?;
             Some(self.print(&sort["node"])? + &expression::direction(sort)?)
         };
         Some(expression::clause(

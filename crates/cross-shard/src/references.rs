@@ -50,7 +50,8 @@ pub(crate) struct Reference {
     /// The query of a view.
     pub(crate) query: Option<String>,
     pub(crate) location: usize,
-    pub(crate) has_alias: bool,
+    /// What follows its replacement; `None` if no alias preserves the meaning of the statement's columns.
+    pub(crate) alias_clause: Option<String>,
     pub(crate) renames_columns: bool,
     pub(crate) access: Access,
     /// See [`crate::names::Relation`].
@@ -339,7 +340,6 @@ impl Finder<'_> {
             query: self.known.view(relation).cloned(),
             location: tree::location(relation),
             renames_columns: !lacks(&relation["alias"], &["colnames"]),
-            has_alias: !relation["alias"].is_null(),
             access,
             is_restricted: self.known.relation(relation).is_some_and(|it| it.is_restricted),
             system_columns,

@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::Value;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_pg::quote;
+use synapsedb_pg::sql::tree::{self, text};
 
 use crate::analysis::Analysis;
+use crate::collation::Collations;
 use crate::encoding::Encoding;
-use crate::names::{self, Names};
+use crate::names::{self, Names, Relations};
 use crate::parameters::{Key, Parameters};
 use crate::plan::{Reader, Scan, Selection};
 use crate::references::{Access, Reference};
@@ -64,24 +67,31 @@ impl Analysis {
         values: &[Vec<u8>],
     ) -> Result<Self, Refusal> {
         let [relations, plan, _] = values else { return Err(Refusal::unreadable()) };
-        let relations =
+        let (relations, collations) =
             names::parse_relations(&encoding.decode(relations)?).ok_or_else(Refusal::unreadable)?;
         let mut this =
             Self::parse(Names { schema, resolved: Some(&relations) }, statement, encoding)?;
-        let is_opaque = this.references.has_function || relations.values().any(|it| it.is_opaque);
+        let may_have_rule = relations.values().any(|it| it.is_opaque);
+        let is_opaque = this.references.has_function || may_have_rule;
         (this.is_resolved, this.references.is_opaque) = (true, is_opaque);
-        if this.tables().is_empty() {
+        if this.tables().is_empty() && !may_have_rule {
             return Ok(this);
         }
-        let plan =
+        let plan: Value =
             serde_json::from_str(&encoding.decode(plan)?).map_err(|_| Refusal::unreadable())?;
+        if may_have_rule {
+            this.check_upserts(schema, &relations, &plan)?;
+        }
         let reader = Reader {
             schema,
             relations: &relations,
             encoding,
             limit: this.limit(parameters).filter(|_| !is_opaque),
-            has_collation: is_opaque || this.mentions("collate"),
-            changes_settings: this.mentions("set_config"),
+            collations: Collations::new(&collations, (!is_opaque).then(|| this.texts())),
+            changes_settings: this
+                .texts()
+                .iter()
+                .any(|it| it.to_ascii_lowercase().contains("set_config")),
         };
         let mut scans = reader.scans(&plan);
         let has_one_limit = this.references.limits.len() == 1 && this.references.locking.len() <= 1;
@@ -131,9 +141,33 @@ impl Analysis {
         )
     }
 
-    fn mentions(&self, word: &str) -> bool {
-        self.text.to_ascii_lowercase().contains(word)
-            || self.views.values().any(|view| view.mentions(word))
+    /// The statement and its views.
+    fn texts(&self) -> Vec<&str> {
+        self.views.values().flat_map(Self::texts).chain([self.text.as_str()]).collect()
+    }
+
+    /// Refuses the upsert of a rule, or through a view that was not expanded. The planner calls no guard for it.
+    fn check_upserts(
+        &self,
+        schema: &Schema,
+        relations: &Relations,
+        plan: &Value,
+    ) -> Result<(), Refusal> {
+        let mut pending = vec![plan];
+        while let Some(node) = pending.pop() {
+            pending.extend(tree::children(node));
+            if node["Conflict Resolution"].is_null() {
+                continue;
+            }
+            let name = text(&node["Relation Name"]);
+            let described = relations.get(&quote::qualified(text(&node["Schema"]), name));
+            if described.map_or(schema.tables.contains_key(name), |it| it.table.is_some())
+                && !self.tables().iter().any(|it| it.access == Access::Upsert && it.name == name)
+            {
+                return Err(Refusal::unplanned(name));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -165,6 +199,12 @@ fn select_rows(reference: &mut Reference, scans: &[&Scan<'_>], is_opaque: bool) 
     reference.planned = Some(Selection::union(own, reference.access == Access::Read));
     if is_opaque {
         (reference.keys, reference.joins) = (None, Vec::new());
+    }
+    // The statement's own text has the same collations on every node. Hidden scans can need other locked rows.
+    if scans.iter().any(|scan| is_own(scan) && scan.lacks_collation)
+        && !(is_opaque && reference.access == Access::Lock)
+    {
+        reference.joins.extend(reference.filters.iter().cloned());
     }
 }
 

@@ -61,7 +61,7 @@ impl<'a> Execution<'a> {
     /// The statement, reading the missing shards through a ticket.
     ///
     /// # Errors
-    /// Its text cannot be scanned.
+    /// Its text cannot be scanned, or its relations cannot be distinguished.
     pub fn reading(&self, ticket: &str) -> Result<String, Refusal> {
         self.rewrite(self.analysis, ticket)
     }
@@ -149,13 +149,14 @@ impl<'a> Execution<'a> {
                 None if self.is_collected(reference) => self.scan(reference, ticket),
                 None => continue,
             };
-            edits.push(replace(&tokens, reference, source));
+            let alias = reference.alias_clause.as_deref().ok_or_else(|| {
+                Refusal::of(
+                    "this use of two relations with the same name",
+                    "Give each relation its own alias.",
+                )
+            })?;
+            edits.push(replace(&tokens, reference, source + alias));
             edits.extend(reference.edits.iter().cloned());
-            for (_, location) in
-                part.qualified_columns.iter().filter(|(table, _)| *table == reference.name)
-            {
-                edits.push((*location..tokens.start(tokens.at(*location) + 2), String::new()));
-            }
         }
         edits.sort_by_key(|(range, _)| {
             (range.start, !range.is_empty(), std::cmp::Reverse(range.end))
@@ -350,9 +351,6 @@ fn renumber<const N: usize>(all: [String; N], used: &mut Vec<usize>) -> [String;
 fn replace(tokens: &Tokens<'_>, reference: &Reference, mut source: String) -> Edit {
     let mut first = tokens.at(reference.location);
     let mut next = tokens.after_name(first);
-    if !reference.has_alias {
-        source = format!("{source} as {}", quote::ident(&reference.name));
-    }
     if tokens.is(first.wrapping_sub(1), "(") && tokens.is(first.wrapping_sub(2), "only") {
         (first, next) = (first - 1, next + 1);
     }

@@ -50,6 +50,19 @@ pub(crate) struct Scope<'a> {
     outer: Option<&'a Scope<'a>>,
 }
 
+impl Item<'_> {
+    /// Whether this schema can qualify its columns. Other columns belong to an enclosing query.
+    fn has_schema(&self, schema: &str) -> bool {
+        let is_in_schema = |table: &Table| {
+            [schema.to_owned(), quote::ident(schema)]
+                .into_iter()
+                .any(|it| table.qualified.starts_with(&(it + ".")))
+        };
+        self.fields["alias"].is_null()
+            && (self.fields["schemaname"] == schema || self.table.is_some_and(is_in_schema))
+    }
+}
+
 impl<'a> Scope<'a> {
     /// `from` has nodes, or the bare fields of a `RangeVar`.
     pub(crate) fn new(
@@ -112,7 +125,11 @@ impl<'a> Scope<'a> {
             {
                 Some((None, name))
             }
-            [.., alias, name] => Some((Some(alias), name)),
+            [alias, name] => Some((Some(alias), name)),
+            [.., schema, alias, name] => {
+                let is_named = |item: &Item<'_>| item.alias == alias && item.has_schema(schema);
+                self.items.iter().any(is_named).then_some((Some(alias), name))
+            }
             _ => None,
         }
     }

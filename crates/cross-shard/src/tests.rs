@@ -100,6 +100,37 @@ fn only_constant_conjuncts_of_a_plan_select_shards() {
 }
 
 #[test]
+fn conditions_of_a_plan_are_sent_only_if_their_collation_is_known() {
+    let column = json!({ "name": "k", "is_generated": false, "is_primary": true });
+    let table = json!({ "qualified": "s.t", "key": "k", "type": "text", "columns": [column] });
+    for (condition, operator, is_deterministic, is_sent) in [
+        ("same(k)", "=", false, false),
+        ("same(k)", "=", true, true),
+        ("same(k)", "<", true, false),
+        ("other(k)", "<", false, true),
+        ("k::email = 'a'", "=", false, false),
+        ("k < 'a' collate \"default\"", "<", true, false),
+        ("k = coalesce('a', v)", "=", false, false),
+    ] {
+        let collations = json!({
+            "is_deterministic": is_deterministic, "is_mixed": true, "string_columns": ["k"],
+            "routines": ["same"], "types": ["email"],
+        });
+        let relation = json!({ "table": table, "is_opaque": false });
+        let relations = json!({ r#""s"."t""#: relation, "collations": collations });
+        let filter = format!("(t.k {operator} 'a'::text)");
+        let scan = json!({ "Schema": "s", "Relation Name": "t", "Alias": "t", "Filter": filter });
+        let values =
+            [relations, json!([{ "Plan": scan }]), json!("")].map(|it| it.to_string().into_bytes());
+        let sql = format!("select from s.t where {condition}");
+        let analysis =
+            Analysis::resolve(&schema(), sql.as_bytes(), Encoding::Utf8, &[], &values).unwrap();
+        let planned = analysis.references.all[0].planned.as_ref().unwrap();
+        assert_eq!(planned.condition != "true", is_sent, "{condition}: {filter}");
+    }
+}
+
+#[test]
 fn fast_path_calls_of_user_functions_are_refused() {
     assert_eq!(
         [954_u32, 16_384].map(|oid| check_fast_path(&oid.to_be_bytes()).is_ok()),

@@ -46,6 +46,37 @@ begin
 end
 $relation$;
 
+-- For cross-shard's collation.rs: what can give an operation another collation than that of its operands in a plan. These are the
+-- `types` with a collation, and the `routines` and operators that the planner can replace with their bodies.
+create or replace function synapsedb.describe_collations(relations oid[]) returns jsonb language plpgsql stable
+set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan set enable_seqscan = off set jit = off as $collations$
+declare
+    default_collation constant oid := 100;
+    types constant name[] := array(select typname from pg_type where oid >= 16384 and typcollation > default_collation);
+    columns record;
+    inlined record;
+    is_mixed boolean;
+begin
+    select array_agg(attname) as strings, array_agg(attname) filter (where attcollation <> default_collation) as collated
+    into columns from pg_attribute where attrelid = any (relations) and attcollation <> 0 and not attisdropped;
+    is_mixed := types <> '{}' or columns.collated is not null;
+    select array_agg(oid) as oids, array_agg(proname) as names,
+        is_mixed or bool_or(concat(prosrc, prosqlbody) ~* 'collate' or 'name'::regtype = any (proargtypes)
+            or concat(proargdefaults) ~ 'COLLATE') as has_source
+    into inlined from pg_proc
+    where oid >= 16384 and prolang = 14 and pronargs > 0 and proconfig is null and not prosecdef and pronamespace <> 'synapsedb'::regnamespace;
+    -- Routers of earlier releases take the result for a relation, which must not be opaque.
+    return jsonb_build_object('is_opaque', false, 'is_mixed', is_mixed, 'string_columns', columns.strings, 'collated_columns', columns.collated,
+        'is_deterministic', not exists (select from pg_collation where oid >= 16384 and not collisdeterministic),
+        'types', types || array(select typname from pg_cast c join pg_type t on t.oid = casttarget
+            where inlined.has_source and c.oid >= 16384 and castfunc = any (inlined.oids)),
+        'routines', case when inlined.has_source
+            then inlined.names || array(select oprname from pg_operator where oid >= 16384 and oprcode = any (inlined.oids)) end,
+        'policies', array(select 'select ' || pg_get_expr(polqual, polrelid) from pg_policy
+            where polrelid = any (relations) and polqual is not null));
+end
+$collations$;
+
 -- The relations with these names, and under their qualified names, these and all that their views read.
 create or replace function synapsedb.describe_relations(names text[], relations oid[]) returns jsonb language plpgsql stable
 set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan as $relations$
@@ -71,7 +102,7 @@ begin
             concat((select '"' || replace(nspname, '"', '""') || '".' from pg_namespace where oid = c.relnamespace and c.relpersistence <> 't'),
                 '"', replace(c.relname, '"', '""'), '"'), described) - '';
     end loop;
-    return result;
+    return result || jsonb_build_object('collations', synapsedb.describe_collations(relations));
 end
 $relations$;
 

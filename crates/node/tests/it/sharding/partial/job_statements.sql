@@ -23,3 +23,4 @@ update job set state = 1 where id = (select id from job where state = 0 order by
 with next as (select id from job where id >= :id order by id limit 3 for update skip locked)
     update job set state = 1 from next where job.id = next.id
 delete from job where id in (select id from job order by id limit 9)
+select note collate "C" from job where id = :id or note > 'x'

@@ -51,3 +51,12 @@ create table base (k int primary key) ;; alter table labeled inherit base
 create table heir () inherits (base) ;; select synapsedb.distribute('base', 'k', 2)
 create table descendant () inherits (labeled)
 create temp table descendant () inherits (labeled)
+-- Upserts and queries that a permitted statement hides.
+create function bump(key int) returns int language sql
+    as 'insert into account (k) values (key) on conflict (k) do update set v = 1 returning v' ;; select sum(bump(k)) from account
+begin ;; insert into account (k) select generate_series(400, 430) ;;
+    do 'begin insert into account (k) select generate_series(1, 30) on conflict do nothing; end'
+create table inbox (k int); create rule pass as on insert to inbox do instead insert into account (k) values (new.k) on conflict do nothing ;;
+    insert into inbox select k from entry
+do $$ begin execute 'analyze account; table account'; end $$
+select from public.account where exists (select from memo account where account.k = public.account.k)

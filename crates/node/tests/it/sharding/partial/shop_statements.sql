@@ -116,3 +116,26 @@ declare held cursor with hold for select k from account order by k ;; fetch 5 fr
 -- No transaction block stays open.
 select k from account order by k limit 4 for share ;; savepoint s
 update account set v = 1; select 1 ;; savepoint s
+-- Conditions keep the collations that a plan omits.
+create collation nocase (provider = icu, locale = 'und-u-ks-level2', deterministic = false); create domain email as text collate nocase;
+    create function same(a text, b text) returns boolean immutable return a collate nocase = b;
+    create function is_ann(a text, b text) returns boolean language sql as 'select a = ''ann''';
+    alter table entry add address varchar(9) default 'Ann', add nick text collate nocase default 'Ann', add word text default 'Ann'
+select count(*) from entry where address::email = 'ann'
+select count(*) from entry where same(address, 'ann')
+select count(*) from entry where is_ann(word, nick)
+select count(*) from entry where nick <> 'ann' collate "default"
+select count(distinct k) from entry where word = coalesce('ann', nick) and nick = 'ANN'
+select count(*) from (select word from entry union all select nick from entry where false) u where word = 'ann'
+with changed as (update entry set extra = 1 where same(address, 'ann') and word = 'Ann' returning k) select count(*) from changed
+-- Only a schema distinguishes these tables.
+create table types.labeled as select 60 as k
+select count(*) from public.labeled, types.labeled where public.labeled.k > types.labeled.k
+select count(*) from public.labeled where exists (select from types.labeled where types.labeled.k = public.labeled.k)
+select (select count(*) from labeled where types.labeled.k = 60) from types.labeled
+drop table types.labeled
+select count(distinct public.labeled.k) from labeled where labeled.k > 0
+-- A routine can index and analyze a table, and insert without ON CONFLICT.
+do $$ begin execute '/* a; b */ create index on entry (extra);'; analyze entry; end $$
+create function enter(key int) returns int language sql as 'insert into labeled values (key) returning k' ;;
+    select sum(enter(k + 2000)) from account ;; select count(*) from labeled
