@@ -25,7 +25,7 @@ pub struct Campaign {
     /// Minimum number of statements; 1 runs a single scenario
     #[arg(long, visible_alias = "steps", default_value_t = 5_000)]
     pub statements: usize,
-    /// Number of concurrent scenarios; with sharded tables always 1
+    /// Number of concurrent scenarios; with sharded tables always 1, except with --schedules
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=16))]
     pub jobs: u16,
     /// Continue after a failure
@@ -34,7 +34,7 @@ pub struct Campaign {
     /// Save failing scripts without shrinking them
     #[arg(long)]
     pub no_shrink: bool,
-    /// Time limit for shrinking one script
+    /// Time limit for shrinking one script; with --schedules, for all scripts
     #[arg(long, default_value_t = 120)]
     pub shrink_seconds: u64,
     /// Directory for failing scripts

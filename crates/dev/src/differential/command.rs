@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
 use super::campaign::{Campaign, count};
-use super::clients;
+use super::clients::{self, concurrent};
 use super::generator::{Grammar, Storage, generate};
 use super::harness::{Deployment, Harness};
 use super::reference::{Expectation, Reference};
@@ -24,15 +25,26 @@ pub struct Options {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=16), conflicts_with = "data")]
     nodes: u16,
     /// Test distributed tables that every node stores
-    #[arg(long, conflicts_with = "replay")]
+    #[arg(long)]
     distributed: bool,
     /// Test distributed tables, most of them partially stored with this number of replicas
-    #[arg(long, value_parser = clap::value_parser!(u16).range(2..=16), conflicts_with = "replay")]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..=16))]
     replicas: Option<u16>,
     /// Interleave this many clients on a pool of one or two connections, and compare their session state
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=16))]
     #[arg(conflicts_with_all = ["distributed", "replicas", "update_from", "print", "jobs"])]
     clients: Option<u16>,
+    /// Run this many schedules of concurrent transactions; with --replay, repeat each script this many times
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(conflicts_with_all = ["clients", "update_from", "print", "statements"])]
+    schedules: Option<u64>,
+    /// Run the schedules on the plain server instead of a cluster, to test the oracle
+    #[arg(long, requires = "schedules", conflicts_with_all = ["distributed", "replicas", "data", "nodes"])]
+    plain: bool,
+    /// During the schedules, stop the apply workers of each node in turn for this time
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(requires = "schedules", conflicts_with_all = ["plain", "data"])]
+    apply_delay_ms: Option<u64>,
     /// Directory of the PostgreSQL binaries [default: the newest installed version]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -56,6 +68,31 @@ pub struct Options {
     print: bool,
 }
 
+impl Options {
+    fn storage(&self) -> Storage {
+        match self.distributed || self.replicas.is_some() {
+            true => Storage::Sharded { replicas: self.replicas },
+            false => Storage::Replicated,
+        }
+    }
+
+    fn deployment(&self, binary: impl FnOnce() -> Result<Binary>) -> Result<Deployment> {
+        Ok(match &self.data {
+            Some(data) => Deployment::Running(data.clone()),
+            None => Deployment::Temporary(binary()?, self.nodes),
+        })
+    }
+
+    fn client_grammar(&self, built_in: clients::Grammar) -> Result<clients::Grammar> {
+        let mut grammar = match &self.grammar {
+            Some(directory) => clients::Grammar::read(directory)?,
+            None => built_in,
+        };
+        self.without.iter().try_for_each(|name| grammar.omit(name))?;
+        Ok(grammar)
+    }
+}
+
 /// Runs the command. `binary` is called only if a cluster must be started.
 ///
 /// # Errors
@@ -72,16 +109,16 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
     // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
     let binary = || binary().map(|binary| crate::binary::binary(binary.path()));
     if let Some(count) = options.clients {
-        let deployment = match &options.data {
-            Some(data) => Deployment::Running(data.clone()),
-            None => Deployment::Temporary(binary()?, options.nodes),
-        };
+        let deployment = options.deployment(binary)?;
         return run_clients(&options, count, deployment, &bin_dir, &scripts).await;
     }
-    let storage = match options.distributed || options.replicas.is_some() {
-        true => Storage::Sharded { replicas: options.replicas },
-        false => Storage::Replicated,
-    };
+    if let Some(count) = options.schedules {
+        let deployment = if options.plain { None } else { Some(options.deployment(binary)?) };
+        return run_schedules(&options, count, deployment, &bin_dir, &scripts).await;
+    }
+    let storage = options.storage();
+    let is_valid = scripts.is_empty() || matches!(storage, Storage::Replicated);
+    ensure!(is_valid, "--replay with --distributed or --replicas requires --schedules");
     let mut grammar = match &options.grammar {
         Some(directory) => Grammar::read(directory, storage)?,
         None => Grammar::built_in(storage)?,
@@ -136,11 +173,7 @@ async fn run_clients(
     bin_dir: &Path,
     scripts: &[String],
 ) -> Result<()> {
-    let mut grammar = match &options.grammar {
-        Some(directory) => clients::Grammar::read(directory)?,
-        None => clients::Grammar::built_in()?,
-    };
-    options.without.iter().try_for_each(|name| grammar.omit(name))?;
+    let grammar = options.client_grammar(clients::Grammar::built_in()?)?;
     let schedules = scripts.iter().map(|text| clients::Schedule::parse(text));
     let schedules = schedules.collect::<Result<Vec<_>>>()?;
     let fixture = clients::Fixture::start(deployment, bin_dir, grammar.schema()).await?;
@@ -159,6 +192,40 @@ async fn run_clients(
     }
     fixture.finish().await?;
     ensure!(failed.is_empty(), "found differences: {}", failed.join(", "));
+    println!("no differences");
+    Ok(())
+}
+
+async fn run_schedules(
+    options: &Options,
+    count: u64,
+    deployment: Option<Deployment>,
+    bin_dir: &Path,
+    scripts: &[String],
+) -> Result<()> {
+    let grammar = options.client_grammar(concurrent::built_in_grammar()?)?;
+    let schedules = scripts.iter().map(|text| concurrent::Schedule::parse(text));
+    let schedules = schedules.collect::<Result<Vec<_>>>()?;
+    let mut workloads = Vec::new();
+    for (path, schedule) in options.replay.iter().zip(&schedules) {
+        let name = path.file_stem().and_then(|stem| stem.to_str()).unwrap_or("replayed");
+        workloads.push(concurrent::Workload::Replayed(name, schedule));
+    }
+    if workloads.is_empty() {
+        workloads.push(concurrent::Workload::Generated(&grammar));
+    }
+    let mut fixture =
+        concurrent::Fixture::start(deployment, bin_dir, grammar.schema(), options.storage())
+            .await?;
+    fixture.apply_delay = options.apply_delay_ms.map(Duration::from_millis);
+    let mut verdict: Result<()> = Ok(());
+    for workload in workloads {
+        let summary = concurrent::run(&options.campaign, &fixture, workload, count).await?;
+        println!("\n{summary}");
+        verdict = verdict.and(summary.check());
+    }
+    fixture.finish().await?;
+    verdict?;
     println!("no differences");
     Ok(())
 }

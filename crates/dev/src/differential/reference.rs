@@ -9,8 +9,8 @@ use super::script::{Script, Step};
 use crate::client::Server;
 use crate::postgres::Postgres;
 
-pub(super) const SETTINGS: &str =
-    "fsync = off\nsynchronous_commit = off\nfull_page_writes = off\njit = off";
+pub(super) const SETTINGS: &str = "fsync = off\nsynchronous_commit = off\nfull_page_writes = off\n\
+    jit = off\nmax_connections = 120";
 
 /// A step with the plain server's response.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct Expectation {
 
 /// A running plain server.
 pub struct Reference {
-    application: Server,
+    pub(super) application: Server,
     major_version: u32,
     _postgres: Postgres,
 }

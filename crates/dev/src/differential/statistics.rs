@@ -8,7 +8,7 @@ use super::failure::Symptom;
 use super::refusals::FEATURE_NOT_SUPPORTED;
 use super::sandbox::{Outcome, SUCCESS};
 
-const REFUSED_PERCENT_MAX: usize = 5;
+pub(super) const REFUSED_PERCENT_MAX: usize = 5;
 
 /// The counts of one kind of statement.
 #[derive(Clone, Copy, Debug, Default)]

@@ -27,8 +27,8 @@ const UNINSTALL: &str = include_str!("sql/uninstall.sql");
 
 /// A running cluster on this host.
 pub(super) struct Target {
-    members: Vec<Member>,
-    application: Server,
+    pub(super) members: Vec<Member>,
+    pub(super) application: Server,
     /// The session that writes the barrier of [`Target::catch_up`].
     control: Session,
     sandboxes: Cell<u64>,

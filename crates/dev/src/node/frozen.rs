@@ -17,12 +17,16 @@ impl Node {
         let sessions = self.agent_server().rows("select pid from pg_stat_activity").await;
         let sessions = sessions.iter().filter_map(|pid| pid.parse().ok());
         let all: Vec<_> = process::postmaster(&self.pgdata()).into_iter().chain(sessions).collect();
-        all.iter().for_each(|pid| process::send(*pid, Signal::STOP));
-        Frozen(all)
+        Frozen::stop(all)
     }
 }
 
 impl Frozen {
+    pub(crate) fn stop(pids: Vec<u32>) -> Self {
+        pids.iter().for_each(|pid| process::send(*pid, Signal::STOP));
+        Self(pids)
+    }
+
     /// Resumes only the postmaster, as the kernel does when its agent dies.
     pub fn resume_postmaster(&self) {
         self.0.iter().take(1).for_each(|pid| process::send(*pid, Signal::CONT));

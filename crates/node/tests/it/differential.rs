@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use synapsedb_dev::differential::clients::concurrent::{self, Anomaly, Workload};
 use synapsedb_dev::differential::generator::{Grammar, Storage};
 use synapsedb_dev::differential::{Campaign, Deployment, Harness, Script, Symptom, clients};
 use synapsedb_dev::postgres::programs;
@@ -83,6 +84,35 @@ async fn interleaved_clients_match_their_own_direct_connections() {
         let shrunk = clients::shrink(&fixture, difference, NOTICED).await.unwrap();
         assert_eq!(shrunk.schedule.to_string(), cause, "{}", shrunk.failure);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_transactions_have_outcomes_of_a_plain_server() {
+    let (grammar, bin_dir) = (concurrent::built_in_grammar().unwrap(), programs(None).unwrap());
+    let deployment = Some(Deployment::Temporary(binary(), 3));
+    let fixture =
+        concurrent::Fixture::start(deployment, &bin_dir, grammar.schema(), Storage::Replicated);
+    let fixture = fixture.await.unwrap();
+    let campaign = Campaign { no_shrink: true, ..campaign(1, 0) };
+    let summary =
+        concurrent::run(&campaign, &fixture, Workload::Generated(&grammar), 100).await.unwrap();
+    assert!(summary.check().is_ok() && summary.waited() >= 10, "{summary}");
+
+    let scripts: Vec<&str> = include_str!("differential_anomalies.sql").split("\n\n").collect();
+    let anomalies = [
+        Anomaly::MissingWait,
+        Anomaly::WrongResult,
+        Anomaly::NotSerializable,
+        Anomaly::EndlessRetries,
+    ];
+    assert_eq!(scripts.len(), anomalies.len());
+    for (script, anomaly) in scripts.into_iter().zip(anomalies) {
+        let schedule = concurrent::Schedule::parse(script).unwrap();
+        let workload = Workload::Replayed("simulated", &schedule);
+        let summary = concurrent::run(&campaign, &fixture, workload, 1).await.unwrap();
+        assert_eq!(summary.anomalies(), [anomaly], "{script}");
+    }
+    fixture.finish().await.unwrap();
 }
 
 fn campaign(seed: u64, statements: usize) -> Campaign {

@@ -127,7 +127,7 @@ impl<'a> Generator<'a> {
 }
 
 /// Turns statements into one query string, or into one batch of the extended protocol.
-fn choose_protocol(chance: &mut Chance, request: &str) -> String {
+pub(super) fn choose_protocol(chance: &mut Chance, request: &str) -> String {
     if let Some(request) = request.strip_prefix("\\cancel ") {
         format!("\\cancel {}", choose_protocol(chance, request))
     } else if request.starts_with('\\') {

@@ -2,10 +2,11 @@
 //!
 //! A *schedule* is a total order of the clients' requests. Each client has one connection to a router and one to a
 //! plain server, and must receive the same responses on both. The runner is independent of the generator, and can run
-//! any schedule in which no request waits for another client.
+//! any schedule in which no request waits for another client. [`concurrent`] tests transactions that do wait.
 
 mod campaign;
 mod comparison;
+pub mod concurrent;
 mod connection;
 mod fixture;
 mod generator;

@@ -15,6 +15,7 @@ use crate::sim::Chance;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grammar {
+    #[serde(default)]
     pub(super) steps: usize,
     pub(super) rules: BTreeMap<String, Rule>,
     fragments: BTreeMap<String, Vec<String>>,
@@ -29,6 +30,7 @@ pub(super) struct Rule {
     /// The share of the schedules that use the rule; all by default.
     pub(super) percent: Option<u64>,
     /// Conditions, as in `${if:…}`.
+    #[serde(default)]
     pub(super) when: String,
     pub(super) sql: Vec<String>,
 }
@@ -72,7 +74,7 @@ impl Grammar {
         Ok(())
     }
 
-    fn parse(rules: &str, schema: &str) -> Result<Self> {
+    pub(super) fn parse(rules: &str, schema: &str) -> Result<Self> {
         let grammar: Self = toml::from_str(rules).context("invalid grammar")?;
         Ok(Self { schema: schema.to_owned(), ..grammar })
     }

@@ -131,7 +131,7 @@ fn parse_login(text: &str) -> Result<Login> {
     Ok(Login { endpoint, role: role.to_owned(), parameters })
 }
 
-fn parse_request(text: &str) -> Result<Vec<Message>> {
+pub(super) fn parse_request(text: &str) -> Result<Vec<Message>> {
     if !text.starts_with('\\') {
         return Ok(vec![Message::Query(text.to_owned())]);
     }
