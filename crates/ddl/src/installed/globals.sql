@@ -55,19 +55,21 @@ set standard_conforming_strings = on as $now$
             'password', r.rolpassword, 'until', r.rolvaliduntil::text, 'comment', shobj_description(r.oid, 'pg_authid')), r.oid
         from pg_authid r where (select is_main from here) and r.rolname !~ '^pg_' and r.oid not in (select oid from own)
     union all
-    select 'member', jsonb_build_array(pg_get_userbyid(m.roleid), pg_get_userbyid(m.member))::text,
+    -- pg_get_userbyid() ignores the snapshot, and would invent a name for a role that was just dropped.
+    select 'member', jsonb_build_array(granted.rolname, grantee.rolname)::text,
             jsonb_agg(jsonb_build_array(case when m.grantor not in (select oid from own) then pg_get_userbyid(m.grantor) end,
                 m.admin_option, coalesce((to_jsonb(m) ->> 'inherit_option')::boolean, true),
                 coalesce((to_jsonb(m) ->> 'set_option')::boolean, true)) order by m.grantor), null
-        from pg_auth_members m
+        from pg_auth_members m join pg_authid granted on granted.oid = m.roleid join pg_authid grantee on grantee.oid = m.member
         where (select is_main from here) and m.member not in (select oid from own) and m.roleid not in (select oid from own)
-            and not exists (select from pg_roles r where r.oid = m.member and r.rolname ~ '^pg_')
-        group by m.roleid, m.member
+            and grantee.rolname !~ '^pg_'
+        group by granted.rolname, grantee.rolname
     union all
-    select 'setting', jsonb_build_array(case when s.setrole <> 0 then pg_get_userbyid(s.setrole) end, s.setdatabase <> 0)::text,
+    select 'setting', jsonb_build_array(r.rolname, s.setdatabase <> 0)::text,
             to_jsonb(s.setconfig), null
-        from pg_db_role_setting s
+        from pg_db_role_setting s left join pg_authid r on r.oid = s.setrole
         where s.setdatabase in (select 0 from here where is_main union select oid from here) and s.setrole not in (select oid from own)
+            and s.setrole in (0, r.oid)
     union all
     -- An additional database can be renamed.
     select 'database', case when d.is_main then d.datname::text else '' end,

@@ -43,6 +43,7 @@ async fn expressions_see_the_settings_of_the_writer() {
     merge_into_a_parent_computes_generated_columns(&cluster).await;
     set_logged_uses_the_search_path_of_its_statement(&cluster).await;
     patterns_are_independent_of_the_session(&cluster).await;
+    role_names_follow_the_snapshot(&cluster).await;
     settings_grant_no_privilege(&cluster).await;
     retry_uses_the_settings(&cluster).await;
 }
@@ -129,6 +130,16 @@ async fn patterns_are_independent_of_the_session(cluster: &Cluster) {
     let shared = "begin; set local standard_conforming_strings = off; create role synapsedb_rls_1_1 bypassrls;
         select count(*) from synapsedb.globals_now() where name ~ 'rls'; rollback";
     assert_eq!(cluster.node(2).agent_server().rows(shared).await, ["0"]);
+}
+
+async fn role_names_follow_the_snapshot(cluster: &Cluster) {
+    let admin = cluster.node(1).agent_server();
+    admin.sql("create role brief in role pg_monitor; alter role brief set work_mem = 100").await;
+    let named = "select count(*) from synapsedb.globals_now() where name ~ 'brief'";
+    let scan = admin.session().await;
+    scan.rows("begin isolation level repeatable read; select 1").await.unwrap();
+    admin.sql("drop role brief").await;
+    assert_eq!(scan.rows(named).await.unwrap(), ["3"]);
 }
 
 async fn settings_grant_no_privilege(cluster: &Cluster) {
