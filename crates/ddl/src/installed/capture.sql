@@ -359,8 +359,8 @@ begin
             perform synapsedb.reject_temporary_dependencies(tag, changes, source)
                 where exists (select from pg_event_trigger_ddl_commands() where schema_name is distinct from 'pg_temp');
         end if;
-        -- There is no command if IF NOT EXISTS has found an existing object.
-        if kind is null or is_local then
+        -- There is no command if IF NOT EXISTS has found an existing object, or if a publication has only lost members.
+        if is_local and (kind is not null or tag <> 'ALTER PUBLICATION') then
             return false;
         end if;
     end if;

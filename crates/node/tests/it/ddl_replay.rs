@@ -205,3 +205,22 @@ async fn ddl_lets_readers_pass_and_cancels_a_blocker_after_the_limit() {
     }
     assert!(limited.log().contains("replication.ddl_delay_max_ms"), "{}", limited.log_tail());
 }
+
+/// Event triggers report no command for these statements.
+#[tokio::test(flavor = "multi_thread")]
+async fn removals_from_a_publication_are_replicated() {
+    let cluster = cluster(2).await;
+    let admin = cluster.node(1).agent_server();
+    let setup = "create schema s; create schema other; create table other.d (); create table s.a ();
+        create table s.b (); create table s.c (); create publication p for table s.a, s.b, s.c, tables in schema other";
+    let tables = "select string_agg(tablename, '' order by tablename) from pg_publication_tables where pubname = 'p'";
+    for (sql, expected) in [
+        (setup, "abcd"),
+        ("alter publication p drop tables in schema other", "abc"),
+        ("alter publication p drop table s.c", "ab"),
+        ("alter publication p set table s.a", "a"),
+    ] {
+        admin.sql(sql).await;
+        cluster.all_show(tables, &[expected]).await;
+    }
+}
