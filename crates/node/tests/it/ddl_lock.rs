@@ -34,6 +34,7 @@ async fn ddl_on_different_nodes_runs_as_on_one_server() {
     drain::held_writer_ignores_that_the_agent_waits_for_another_session(&cluster).await;
     drain::writer_that_wants_the_lock_is_in_a_deadlock_with_the_drain(&cluster).await;
     drain::unexamined_statement_fails_if_rows_are_in_flight(&cluster).await;
+    drain::altered_type_does_not_block_decoding(&cluster).await;
     assert_agreement(&cluster).await;
     drain::row_that_missed_a_conversion_is_reported(&cluster).await;
     drain::rename_without_a_drain_quarantines_the_row(&cluster).await;

@@ -60,6 +60,20 @@ begin
 end
 $wake$;
 
+-- Whether the decoding of the WAL waits for a lock of this session, directly or through other sessions.
+create or replace function synapsedb.blocks_publisher() returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp set jit = off as $blocks$
+begin
+    return exists (
+        with recursive waiting (pid) as (
+            select pid from synapsedb.agent_sessions()
+            where waits_for_lock and (name like 'synapsedb publisher%' or name = 'synapsedb fallback decoder')
+            union
+            select unnest(pg_blocking_pids(pid)) from waiting)
+        select from waiting where pid = pg_backend_pid());
+end
+$blocks$;
+
 -- One step of a wait for the agent that began at `started`. `needs_apply` says that the wait ends only when the local apply
 -- workers have advanced, and `has_run` that the statement has already run and holds its locks.
 create or replace function synapsedb.wait_for_agent(awaited text, started timestamptz, step integer, needs_apply boolean,
@@ -83,6 +97,12 @@ begin
             using errcode = case when has_run then 'serialization_failure' else 'deadlock_detected' end,
                 detail = format('The transaction waits for %s, and holds a lock that a replicated change needs first.', awaited),
                 hint = 'The statement had no effect. Retry the transaction.';
+    end if;
+    -- The agent must decode the earlier commits first, which opens catalogs and the composite types of their rows.
+    if step % 50 = 49 and waited > interval '1 s' and synapsedb.blocks_publisher() then
+        raise exception 'could not serialize access because this transaction blocks replication' using errcode = 'serialization_failure',
+            detail = format('The transaction waits for %s, and holds a lock that logical decoding needs first.', awaited),
+            hint = 'The statement had no effect. Retry the transaction.';
     end if;
     if step % 50 = 0 then
         perform synapsedb.wake_agent();
@@ -297,6 +317,6 @@ $start$;
 
 revoke all on function synapsedb.read_ddl_gate(), synapsedb.agent_sessions(), synapsedb.wake_agent(), synapsedb.await_ddl_lock(boolean),
     synapsedb.wait_for_agent(text, timestamptz, integer, boolean, boolean), synapsedb.acquire_ddl_lock(boolean),
-    synapsedb.require_ddl_lock(), synapsedb.check_ddl_lock(), synapsedb.may_be_temporary(text, text, boolean, text)
-    from public;
+    synapsedb.require_ddl_lock(), synapsedb.check_ddl_lock(), synapsedb.may_be_temporary(text, text, boolean, text),
+    synapsedb.blocks_publisher() from public;
 grant execute on function synapsedb.lock_schema(), synapsedb.prepare_ddl(text, text, name[]) to public;

@@ -59,8 +59,8 @@ create or replace function synapsedb.is_drain_enabled() returns boolean language
     return coalesce(nullif(pg_catalog.current_setting('synapsedb.ddl_drain', true), '')::boolean, true);
 
 -- What the statements of a text do to the tables and schemas that they name: `changes` a table in a way that can invalidate a
--- write, `keeps` its writes valid, `widens` it by a column, `splits` its default partition, or changes a `schema`. The text is not
--- parsed, so the result can be incomplete.
+-- write, `keeps` its writes valid, `widens` it by a column, `splits` its default partition, or changes a `schema` or a `type`. The
+-- text is not parsed, so the result can be incomplete.
 create or replace function synapsedb.named_targets(source text) returns table (effect text, name text)
 language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $named$
 declare
@@ -98,6 +98,8 @@ begin
                 from regexp_matches(regexp_replace(statement, '^\s*drop\s+\w+(\s+if\s+exists)?', ',', 'i'), ',\s*' || qualified, 'g') m;
         elsif statement ~* '^\s*alter\s+schema\s.*\mrename\M' then
             return query select 'schema', (regexp_match(statement, 'schema\s+' || qualified, 'i'))[1];
+        elsif statement ~* '^\s*alter\s+type\s.*\m(attribute|rename)\M' then
+            return query select 'type', (regexp_match(statement, 'type\s+' || qualified, 'i'))[1];
         end if;
     end loop;
 end
@@ -120,7 +122,7 @@ declare
     schemas oid[];
     kept text;
 begin
-    if tag not in ('CREATE TABLE', 'CREATE INDEX', 'ALTER TABLE', 'DROP TABLE', 'ALTER SCHEMA', 'DROP SCHEMA')
+    if tag not in ('CREATE TABLE', 'CREATE INDEX', 'ALTER TABLE', 'DROP TABLE', 'ALTER SCHEMA', 'DROP SCHEMA', 'ALTER TYPE')
         or key = current_setting('synapsedb.ddl_text', true) or not synapsedb.is_drain_enabled()
     then
         return false;
@@ -149,6 +151,9 @@ begin
             union select relation from targets where effect = 'widens' and exists (
                 select from synapsedb.policy p, to_regclass(format('%I.%I', p.schema_name, p.table_name)) ruled
                 where p.policy <> 'last_write_wins' and relation in (ruled, pg_partition_root(ruled)))
+            -- Once a composite type is locked, its earlier rows cannot be decoded.
+            union select unnest(synapsedb.tables_of_type((select reltype from pg_class where oid = relation)))
+                from targets where effect = 'type' and relation is not null
             union select p.partdefid from targets join pg_partitioned_table p on p.partrelid = relation
                 where effect = 'splits' and p.partdefid <> 0),
         array(select n.oid from targets join pg_namespace n on n.nspname = names[1] where effect = 'schema'),

@@ -156,6 +156,31 @@ pub async fn unexamined_statement_fails_if_rows_are_in_flight(cluster: &Cluster)
     cluster.all_show("select w from hidden", &["1"]).await;
 }
 
+/// The drain waits for the decoding of the row, which needs a lock on the type.
+pub async fn altered_type_does_not_block_decoding(cluster: &Cluster) {
+    let node = cluster.node(1);
+    let setup = "create type early as (a int); create table of_early (id int primary key, v early);
+        create type late as (a int); create table of_late (id int primary key, v late);
+        create function widen() returns void language sql as 'alter type late add attribute b int'";
+    node.sql(setup).await;
+    cluster.all_show("select count(*) from of_late", &["0"]).await;
+    for (table, statement, expected, value) in [
+        ("of_early", "alter type early add attribute b int", "ok", "(1,)"),
+        ("of_late", "select widen()", "40001", "(1)"),
+    ] {
+        node.pause_decoding().await;
+        node.sql(&format!(
+            "set local synchronous_commit = local; insert into {table} values (1, '(1)')"
+        ))
+        .await;
+        let ddl = spawn(node.session().await, statement);
+        await_sleep(node, statement).await;
+        node.resume_decoding().await;
+        assert_eq!(ddl.await.unwrap().1, expected, "{statement}");
+        cluster.all_show(&format!("select v from {table}"), &[value]).await;
+    }
+}
+
 pub async fn row_that_missed_a_conversion_is_reported(cluster: &Cluster) {
     create(cluster, "converted").await;
     let writer = open(cluster.node(2), "insert into converted values (1, 1)").await;
