@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::os::files::write_atomic;
-use synapsedb_cluster::postgres::Mode;
 use synapsedb_cluster::postgres::as_owner::OwnerStatement;
-use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_pg::{Config, Host, client};
 
@@ -72,15 +70,6 @@ async fn remove(cluster: &Cluster, with_rows: bool) -> Result<()> {
         .batch_execute("drop table public.orders, public.users")
         .await
         .context("could not drop the sample tables")
-}
-
-/// Whether any server is externally managed. Its database may already belong to an application.
-pub(super) fn has_attached_server(cluster: &Cluster) -> bool {
-    cluster.nodes.iter().any(|node| {
-        node.host.as_ref().is_some_and(|host| host.server.is_some())
-            || AgentConfig::of_node(&cluster.node_dir(node.id))
-                .is_ok_and(|config| config.postgres.mode == Mode::Attached)
-    })
 }
 
 /// Whether they are still to be made.

@@ -7,10 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use sd_notify::NotifyState;
 use synapsedb_cluster::os::process::{Process, own_program};
-use synapsedb_cluster::postgres::Binaries;
+use synapsedb_cluster::postgres::{Binaries, Mode};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_ops::client::wait::ClusterWait;
+use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
 use synapsedb_ops::operations::local_restore;
 use synapsedb_ops::supervisor::{self, ExitWatch};
@@ -53,7 +54,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Binaries::find(arguments.options.bin_dir.as_deref(), None)?;
     }
     let (cluster, made) = arguments.options.find_or_create()?;
-    if arguments.no_sample || !arguments.sample && sample::has_attached_server(&cluster) {
+    // The database of an attached server may already belong to an application.
+    let has_attached_server = cluster.nodes.iter().any(|node| is_attached(&cluster, node));
+    if arguments.no_sample || !arguments.sample && has_attached_server {
         sample::leave_out(&cluster)?;
     }
     let timeout = Timeout::explicit_or(arguments.timeout, STALL_TIMEOUT);
@@ -214,6 +217,12 @@ pub(super) fn detach(cluster: &Cluster) -> Result<Process> {
         .with_context(|| format!("the supervisor exited immediately; see {}", log_file.display()))
 }
 
+fn is_attached(cluster: &Cluster, node: &Node) -> bool {
+    node.host.as_ref().is_some_and(|host| host.server.is_some())
+        || AgentConfig::of_node(&cluster.node_dir(node.id))
+            .is_ok_and(|config| config.postgres.mode == Mode::Attached)
+}
+
 fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
     let here = cluster.here();
     let running: Vec<_> = here
@@ -231,7 +240,10 @@ fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
     let (read, write) = (cluster.read_port, cluster.write_port);
     let split = endpoints::split_port(cluster);
     let plan = ports::Plan { read, write, split, stats, nodes };
-    let taken = plan.taken(&running);
+    let mut taken = plan.taken(&running);
+    for node in here.iter().filter(|node| is_attached(cluster, node)) {
+        taken.retain(|conflict| conflict.port != node.ports.postgres);
+    }
     if taken.is_empty() {
         return Ok(());
     }

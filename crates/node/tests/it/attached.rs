@@ -190,6 +190,10 @@ async fn a_server_that_fits_is_used() {
     server.server().sql(&format!("select pg_terminate_backend(pid) {detector}")).await;
     application.sql(commit).await;
     node.stop();
+    // An attached server usually has the port that a managed server would use.
+    let _occupied = std::net::TcpListener::bind(("127.0.0.1", node.server().port)).unwrap();
+    cluster.command(&["up", "--detach"]);
+    cluster.command(&["down"]);
     assert_eq!(
         application.value("select count(*) from attached").await,
         "1",
