@@ -201,7 +201,9 @@ begin
     elsif tg_tag in ('ALTER TYPE', 'ALTER DOMAIN') then
         tables := array(select unnest(synapsedb.tables_of_type(coalesce(c.reltype, o.objid)))
             from pg_event_trigger_ddl_commands() o left join pg_class c on o.classid = 'pg_class'::regclass and c.oid = o.objid
-            where concat(current_query(), stack) ~* '\m(rename|attribute|constraint|check|null)\M');
+            where concat(current_query(), stack) ~* '\m(rename|attribute|constraint|check|null)\M'
+                -- The context does not quote the statements of an SQL function.
+                or strpos(stack, 'SQL function "') > 0);
     elsif tg_tag = 'ALTER SCHEMA' then
         schemas := array(select objid from pg_event_trigger_ddl_commands() where kept = '');
     elsif tg_tag = 'CREATE TABLE' then
