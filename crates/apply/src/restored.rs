@@ -37,6 +37,7 @@ pub async fn apply(recent: &Arc<RecentWrites>) -> Result<()> {
                 applied.context("could not wait for the apply progress")?;
             }
         }
+        recent.history().abort_apply(origin);
     }
     // The transactions must be durable before their spools are removed.
     let client = recent.node.sql("restored").await?;

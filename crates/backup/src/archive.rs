@@ -16,11 +16,11 @@ use super::context::{BackupContext, written};
 use super::store::Store;
 use super::{orphan_periods, slot, spool_archive, wal};
 
-/// A piece of the archive has at most so much.
+/// The maximum size of an archived WAL object.
 const PIECE_BYTES: usize = 16 << 20;
-/// How often the server hears from here; it hangs up after `wal_sender_timeout`.
+/// The interval between status updates to the server, which disconnects after `wal_sender_timeout`.
 const ALIVE_EVERY: Duration = Duration::from_secs(10);
-/// The pause after a failure, of the server or of the store.
+/// The delay after a failure of the server or the store.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Replaces `wal_delay_ms` for the first object after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -176,7 +176,7 @@ async fn keep_alive(
     }
 }
 
-/// The size of a segment of the server's WAL.
+/// The server's WAL segment size.
 pub(super) async fn segment(local: &PgConfig) -> Result<u64> {
     let client = client::connect(local).await?;
     let row = client.query_one(include_str!("segment_bytes.sql"), &[]).await?;

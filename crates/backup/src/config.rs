@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use super::timestamps::TimeOfDay;
 
-/// Where backups are kept, and how they are made.
+/// The location of the backup store, and how backups are taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// A directory, or `s3://BUCKET/PREFIX`. All nodes need the same.
     pub store: String,
-    /// The address of a store that speaks like S3, such as `https://minio.example:9000`; empty for Amazon's.
+    /// The URL of an S3-compatible service, such as `https://minio.example:9000`; empty for Amazon S3.
     pub s3_endpoint: String,
     /// The region of the bucket.
     pub s3_region: String,
-    /// The file with the key id in its first line and the secret key in its second; without it, the environment has
-    /// them.
+    /// The file with the key ID on its first line and the secret key on its second. By default, the environment is
+    /// used.
     pub s3_key_file: Option<PathBuf>,
     /// Whether credentials may be requested from the instance metadata service.
     pub s3_instance_role: bool,
@@ -27,29 +27,29 @@ pub struct Config {
     pub key_file: Option<PathBuf>,
     /// Whether unencrypted objects are read although a key is set.
     pub allow_unencrypted: bool,
-    /// Hours from one backup to the next; 0 for none by itself.
+    /// Hours between scheduled backups; 0 disables them.
     pub every_hours: u64,
     /// The time of day of scheduled backups, such as `02:00` or `02:00 Europe/Berlin`; empty for any time.
     pub start_time: String,
     /// Hours between scheduled restore tests; 0 disables them.
     pub restore_test_every_hours: u64,
-    /// How many backups are kept when another one is made by itself.
+    /// The number of backups to retain after each scheduled backup.
     pub keep: u64,
     /// The recovery window in days. Unless 0, it replaces `keep`.
     pub keep_days: u64,
-    /// With 7, six backups after each whole one hold only what has changed since the one before. From PostgreSQL 17 on;
-    /// 1 for whole ones only.
+    /// With 7, each full backup is followed by six incremental backups. Requires PostgreSQL 17 or later; 1 takes only
+    /// full backups.
     pub whole_every: u64,
-    /// How much the copied server sends at most, in MiB per second; 0 for no limit.
+    /// The maximum transfer rate of the source server, in MiB per second; 0 for no limit.
     pub rate_mb: u64,
-    /// How long WAL waits at most until it is archived, in milliseconds.
+    /// The maximum delay before WAL is archived, in milliseconds.
     pub wal_delay_ms: u64,
-    /// How much WAL a server keeps at most for an archive that does not take it, in MiB.
+    /// The maximum amount of unarchived WAL that a server retains, in MiB.
     pub wal_kept_max_mb: u64,
 }
 
 impl Config {
-    /// For somebody who says only where backups lie.
+    /// A configuration for a caller that specifies only the location of the backups.
     pub fn at(store: &str, key_file: Option<&Path>) -> Self {
         let (store, key_file) = (store.to_owned(), key_file.map(Path::to_owned));
         Self { store, key_file, ..Self::default() }

@@ -33,16 +33,16 @@ use super::status::{BackupStatus, NodeReport, RunningBackup};
 use super::store::Store;
 use super::table_checksums::TableChecksums;
 
-/// How often the archive is asked to take what there is.
+/// The interval between requests to archive the pending WAL.
 const ASKED_EVERY: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
-/// How long the archive may take to begin, and to take what is there.
+/// The timeout for archiving to start, and for the pending WAL to be archived.
 pub(super) const ARCHIVED_WITHIN: Duration = Duration::from_secs(300);
-/// How long somebody waits who only wants the newest.
+/// The timeout for a caller that only wants the latest commits to be archived.
 const ARCHIVED_AT_ONCE: Duration = Duration::from_secs(5);
 
-/// Takes everything that has been committed to the disk, by a commit that a restore to an earlier moment looks for;
-/// answers where the WAL ends then.
+/// Flushes all commits to disk with a further commit, which recovery to an earlier time needs as its stop point.
+/// Returns the resulting end of the WAL.
 pub(super) async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
     let client = synapsedb_pg::client::connect(local).await?;
     client.query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[]).await?;
@@ -60,11 +60,11 @@ pub(super) struct BackupContext {
     pub(super) postgres: postgres::Handle,
     pub(super) replication: replication::Handle,
     pub(super) databases: replication::databases::Handle,
-    /// Whether this node's WAL is to be archived; `None` until the store was asked: what is kept for it stays.
+    /// Whether this node must archive its WAL; `None` until the store has been listed, during which WAL is retained.
     pub(super) wanted: watch::Sender<Option<bool>>,
-    /// Up to where it is; `None` while it is not.
+    /// The position up to which WAL is archived; `None` while archiving is inactive.
     pub(super) archived: watch::Sender<Option<Lsn>>,
-    /// Asks for the WAL to be archived without waiting for more.
+    /// Requests that the pending WAL be archived immediately.
     pub(super) archive_requested: Notify,
     pub(super) census: watch::Sender<CensusBody>,
     pub(super) status: Mutex<BackupStatus>,
@@ -241,7 +241,7 @@ impl BackupContext {
         })
     }
 
-    /// Whether all nodes have the same store as far as can be told: a bucket, or a directory of the only machine.
+    /// Whether all nodes have the same store as far as can be determined: a bucket, or a directory of the only machine.
     pub(super) fn sees_all_stores(&self) -> bool {
         let state = self.raft.state();
         let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
@@ -255,7 +255,7 @@ impl BackupContext {
         let mut archived = self.archived.subscribe();
         let reached = async {
             loop {
-                // What is to be archived may not have come to the archiver yet when it is asked.
+                // The WAL may not have reached the archiver yet when it receives the request.
                 self.archive_requested.notify_one();
                 let there = archived.wait_for(|there| there.is_none_or(|there| there >= lsn));
                 if let Ok(there) = timeout(ASKED_EVERY, there).await {
@@ -285,7 +285,7 @@ impl BackupContext {
             .is_ok()
     }
 
-    /// Begins a census of this node's rows, unless one is under way.
+    /// Starts a census of this node's rows, unless one is in progress.
     pub(super) fn begin_census(self: Arc<Self>, database: Option<String>) {
         let counting = |tables, of_tables| CensusBody::Counting { tables, of_tables };
         if let CensusBody::Counting { .. } = self.census.send_replace(counting(0, 0)) {
@@ -312,7 +312,7 @@ impl BackupContext {
         });
     }
 
-    /// Begins to make a backup, unless one is being made here.
+    /// Starts a backup, unless one is in progress on this node.
     pub(super) fn begin(
         &self,
         begun_at: OffsetDateTime,
@@ -322,7 +322,7 @@ impl BackupContext {
         if let Some(running) = &status.running {
             bail!("backup {} is already in progress on this node", running.body.id);
         }
-        // Two in one second would have one name.
+        // Two backups in the same second would have the same ID.
         let named_at = status.named_at.map_or(begun_at, |last| begun_at.max(last + SECOND));
         status.named_at = Some(named_at);
         let id = seconds(named_at).replace(['-', ':'], "");
@@ -344,14 +344,14 @@ impl BackupContext {
         self.wanted.send_if_modified(|wanted| wanted.replace(is_wanted) != Some(is_wanted));
     }
 
-    /// What is being done for the backup.
+    /// Sets the current phase of the backup.
     pub(super) fn set_phase(&self, phase: &'static str) {
         if let Some(running) = &mut self.status.lock().running {
             running.body.phase = phase.to_owned();
         }
     }
 
-    /// How much of it has been copied, and how much there is.
+    /// Sets the number of bytes copied, and the total.
     pub(super) fn set_progress(&self, bytes: u64, of_bytes: u64) {
         if let Some(running) = &mut self.status.lock().running {
             (running.body.bytes, running.body.of_bytes) = (bytes, of_bytes.max(bytes));
@@ -378,7 +378,7 @@ impl BackupContext {
         }
     }
 
-    /// Stops the backup that is being made here; answers which.
+    /// Cancels the backup in progress on this node, and returns its ID.
     pub(super) fn cancel(&self) -> Option<String> {
         let status = self.status.lock();
         let running = status.running.as_ref()?;
@@ -397,7 +397,7 @@ impl BackupContext {
         self.metrics.archive_delay.set(status.archive_delay.as_secs().cast_signed());
     }
 
-    /// What came of the last backup that was restored to try it.
+    /// Records the result of the last restore test.
     pub(super) fn set_restore_test(&self, drill: Option<RestoreTest>) {
         if let Some(drill) = &drill {
             self.metrics.tried_at.set(drill.at.unix_timestamp());
@@ -409,13 +409,13 @@ impl BackupContext {
         self.status.lock().drill = drill;
     }
 
-    /// What of the WAL is missing in the archive, until another backup is made.
+    /// Records a gap in the WAL archive, which is reported until the next backup.
     pub(super) fn set_gap(&self, text: String) {
         tracing::warn!("{text}");
         self.status.lock().gap = Some(text);
     }
 
-    /// Whether some is.
+    /// Whether the WAL archive has a gap.
     pub(super) fn has_gap(&self) -> bool {
         self.status.lock().gap.is_some()
     }

@@ -23,13 +23,13 @@ use super::{
     archive, configuration, create_point, expire, incremental, peer_calls, points, shard_rows, wal,
 };
 
-/// Begins a backup on the node that is asked.
+/// Starts a backup on the called node.
 const TAKE: &str = "backup.take";
-/// Makes a restore point on the node that is asked.
+/// Creates a restore point on the called node.
 const POINT: &str = "backup.point";
-/// How long that may take.
+/// The timeout for creating a restore point.
 const POINT_WITHIN: Duration = Duration::from_secs(60);
-/// How long a node may take to say whether it begins one.
+/// The timeout for a node to report whether it has started a backup.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The body of [`TAKE`] for [`Trigger::Automatic`].
@@ -43,7 +43,7 @@ pub(super) enum Trigger {
     Automatic,
 }
 
-/// Lets the other nodes ask this one for a backup.
+/// Serves the backup requests of the other nodes.
 pub(super) fn serve(context: &Arc<BackupContext>) {
     let serving = Arc::downgrade(context);
     context.peers.serve(TAKE, move |_, request| {
@@ -67,7 +67,7 @@ pub(super) fn serve(context: &Arc<BackupContext>) {
     });
 }
 
-/// Makes a restore point on the node that archives its WAL.
+/// Creates a restore point on the node that archives its WAL.
 pub(super) async fn point(context: &Arc<BackupContext>, name: &str) -> Result<Point> {
     points::check(name)?;
     let stored = record::all(&context.store()?)
@@ -86,8 +86,8 @@ pub(super) async fn point(context: &Arc<BackupContext>, name: &str) -> Result<Po
     Ok(serde_json::from_slice(&asked.map_err(|error| anyhow!("node {node}: {error}"))?)?)
 }
 
-/// Begins a backup on `node`, or on the first that can: rather not on the primary. Answers its name and where it is
-/// made.
+/// Starts a backup on `node`, or on the first node that can take one, preferably not the primary. Returns the backup's
+/// ID and the node.
 pub(super) async fn start_on_any(
     context: &Arc<BackupContext>,
     node: Option<NodeId>,
@@ -134,7 +134,7 @@ pub(super) fn candidates(context: &BackupContext) -> Vec<NodeId> {
     nodes
 }
 
-/// Begins a backup of this node; it goes on by itself.
+/// Starts a backup of this node in the background.
 fn begin(context: &Arc<BackupContext>, trigger: Trigger) -> Result<String> {
     if let Some(reason) = context.postgres.health().borrow().not_ready() {
         bail!("{reason}");
@@ -198,7 +198,7 @@ async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<R
     // The first write also detects an unwritable store before anything waits for it.
     configuration::write(&store, id, &settings).await?;
     let local = context.postgres.local().named("synapsedb backup");
-    // From before the copy begins: its restore needs all of the WAL since.
+    // Start archiving before the copy: a restore needs all WAL from the start of the copy.
     context.set_phase("waiting for the archive of the WAL");
     context.set_wanted(true);
     let mut archived = context.archived.subscribe();
@@ -255,7 +255,7 @@ async fn take(context: &Arc<BackupContext>, running: &RunningBackup) -> Result<R
     Ok(record)
 }
 
-/// Begins to copy what has changed since the backup that is answered, or everything.
+/// Starts an incremental backup and returns the backup that it is based on, or starts a full backup.
 async fn begin_copy(
     context: &BackupContext,
     store: &Store,
@@ -272,7 +272,7 @@ async fn begin_copy(
         let since = Options { since: Some(manifest), ..options.clone() };
         match BaseBackup::start(local, &since).await {
             Ok(copy) => return Ok((copy, Some(before))),
-            // Its summary of the WAL does not reach back so far.
+            // The server's WAL summaries do not reach back far enough.
             Err(error) => {
                 tracing::info!(
                     "could not start an incremental backup, taking a full backup: {error}"
@@ -283,7 +283,7 @@ async fn begin_copy(
     Ok((BaseBackup::start(local, &options).await?, None))
 }
 
-/// Copies the server into the folder of the backup.
+/// Copies the server into the directory of the backup.
 async fn copy_into(
     context: &BackupContext,
     copy: &mut BaseBackup,

@@ -16,13 +16,13 @@ use super::context::BackupContext;
 use super::points::{self, Point};
 use super::record::label;
 
-/// How long a node may take to say how far it is.
+/// The timeout for a node to report its position.
 const POSITION_WITHIN: Duration = Duration::from_secs(5);
 /// How long this node may make no progress in applying what the others have committed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Makes one in the WAL of this node, which is being archived, and writes it down when it is there.
+/// Creates a restore point in this node's WAL, which is being archived, and records it once it is in the archive.
 pub(super) async fn create(context: &BackupContext, name: &str) -> Result<Point> {
     points::check(name)?;
     let store = context.store()?;
@@ -38,8 +38,8 @@ pub(super) async fn create(context: &BackupContext, name: &str) -> Result<Point>
     Ok(point)
 }
 
-/// Puts a label into the WAL of this node's server: by then, it has applied what any node had committed at the moment
-/// that is answered. A node that does not answer is left out: what it has told of its commits is here.
+/// Writes a label to this node's WAL after applying everything that any node had committed at the returned time. An
+/// unresponsive node is skipped: only the commits that it has already sent are included.
 pub(super) async fn write_label(
     context: &BackupContext,
     label: &str,

@@ -12,7 +12,7 @@ use super::store::Store;
 use super::wal::{self, WAL};
 use super::{points, retention_lock, upload};
 
-/// A backup that another node is making has no record yet, and needs its WAL: it is made within this time.
+/// A backup in progress on another node has no record yet but needs its WAL. It is assumed to finish within this time.
 const UNFINISHED_SECONDS: i64 = 24 * 3600;
 
 /// The backups and WAL that [`expire`] removed.
@@ -62,7 +62,7 @@ pub async fn expire(store: &Store, retention: Retention) -> Result<ExpirySummary
     let mut needed: BTreeSet<String> =
         all.iter().take(retention.count(&all)).map(|backup| backup.id.clone()).collect();
     needed.extend(retention_lock::locked_backups(store).await?);
-    // The one before is older, and so comes behind.
+    // A base backup is older, so it comes later in the list.
     for backup in &all {
         if needed.contains(&backup.id) {
             needed.extend(backup.based_on.clone());
@@ -72,7 +72,7 @@ pub async fn expire(store: &Store, retention: Retention) -> Result<ExpirySummary
         all.into_iter().partition(|backup| needed.contains(&backup.id));
     let mut removed = ExpirySummary::default();
     for backup in old {
-        // First the record: half a backup must not look like one.
+        // Remove the record first, so that a partly removed backup does not appear valid.
         record::remove(store, &backup.id).await?;
         clear(store, &backup.id).await?;
         removed.backups.push(backup.id.clone());
@@ -87,7 +87,7 @@ pub async fn expire(store: &Store, retention: Retention) -> Result<ExpirySummary
     Ok(removed)
 }
 
-/// Removes everything of a backup that is not complete.
+/// Removes all objects of an incomplete backup.
 async fn clear(store: &Store, id: &str) -> Result<()> {
     // The ID may come from a record in the store, and an empty one would name all backups.
     anyhow::ensure!(
@@ -100,7 +100,7 @@ async fn clear(store: &Store, id: &str) -> Result<()> {
     store.delete_all(&folder).await
 }
 
-/// Removes what is left of those of these backups that are not complete. None of them may be under way.
+/// Removes the remains of the incomplete backups among these. None of them may be in progress.
 pub(super) async fn clear_unfinished(
     store: &Store,
     ids: impl Iterator<Item = &String>,
@@ -116,7 +116,7 @@ pub(super) async fn clear_unfinished(
 }
 
 async fn expire_wal(store: &Store, kept: &[Record]) -> Result<usize> {
-    // The first position that is still needed of each life.
+    // The oldest position that is still needed, per incarnation.
     let mut needed: BTreeMap<String, Lsn> = BTreeMap::new();
     for copy in kept.iter().flat_map(Record::copies) {
         let start = wal::segment_of(copy.start_lsn, copy.segment_bytes);
@@ -139,7 +139,7 @@ async fn expire_wal(store: &Store, kept: &[Record]) -> Result<usize> {
     Ok(removed)
 }
 
-/// A backup holds all that its node had received when it was begun.
+/// A backup contains everything that its node had received when the backup started.
 async fn expire_spool_archive(store: &Store, kept: &[Record]) -> Result<()> {
     let now = time::OffsetDateTime::now_utc().unix_timestamp();
     for (name, meta) in store.list(RECEIVED).await? {

@@ -9,10 +9,10 @@ use super::parts;
 use super::record::{self, BASE, Content, Record};
 use super::store::Store;
 
-/// The first version that can do it.
+/// The first version that supports incremental backups.
 const SINCE_VERSION: u32 = 170_000;
 
-/// The backup before the next one of this node, if that is to hold only what has changed since, with its manifest.
+/// The base backup and its manifest, if this node's next backup is to be incremental.
 pub(super) async fn base(
     context: &BackupContext,
     store: &Store,
@@ -22,7 +22,7 @@ pub(super) async fn base(
     if context.config.whole_every <= 1 || version < SINCE_VERSION {
         return Ok(None);
     }
-    // The summary begins when it is switched on: the next backup has use of it.
+    // WAL summaries start when they are enabled, so only the next backup can use them.
     let client = client::connect(local).await?;
     client.batch_execute("alter system set summarize_wal = on").await?;
     client.batch_execute("select pg_reload_conf()").await?;

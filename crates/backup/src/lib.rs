@@ -64,7 +64,7 @@ pub use encryption::age_identities;
 
 use context::BackupContext;
 
-/// Where backups lie in the directory of a cluster, unless the configuration says else.
+/// The default directory for backups within the cluster directory.
 pub const FOLDER: &str = "backups";
 
 /// Creates the component. `sources` provide what a backup contains besides the local server.

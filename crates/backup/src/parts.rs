@@ -15,26 +15,26 @@ use super::store::Store;
 use super::tar_scanner::TarScanner;
 use super::upload::Upload;
 
-/// A part is closed at the first file that ends behind this.
+/// A part is closed at the first file boundary after this size.
 const PART_BYTES: u64 = 16 << 20;
-/// Much faster than the server sends, and half as large.
+/// This level compresses much faster than the server sends, and halves the size.
 const LEVEL: i32 = 1;
-/// How much of a file is written at once.
+/// The size of each write to a file.
 const COPIED_BYTES: usize = 1 << 20;
-/// How many messages of the server wait for the compression.
+/// The number of server messages that can be queued for compression.
 const QUEUE: usize = 64;
 
 /// The input of the part writer.
 pub(super) enum WriterInput {
-    /// Something else begins.
+    /// Starts new content.
     Begin(Content),
-    /// Bytes of what has begun.
+    /// Bytes of the current content.
     Bytes(Bytes),
     /// The copy is complete. Without this, the open part is discarded.
     End,
 }
 
-/// Writes parts into the folder of a backup, as long as it is fed.
+/// Writes parts into the directory of a backup until the input ends.
 pub(super) fn write(store: Store) -> (mpsc::Sender<WriterInput>, JoinHandle<Result<Vec<Part>>>) {
     let (feed, input) = mpsc::channel(QUEUE);
     (feed, tokio::task::spawn_blocking(move || write_all(&store, input)))
@@ -150,10 +150,10 @@ impl<T: Read> Read for ChecksumStream<T> {
     }
 }
 
-/// Hands what a part holds to `take`, and checks that the object is as it was written.
+/// Passes the contents of a part to `take`, and verifies the object's size and checksum.
 ///
 /// # Errors
-/// It is not there, cut or changed, or `take` fails.
+/// The object is missing, truncated or modified, or `take` fails.
 pub async fn read<T: Send + 'static>(
     store: &Store,
     part: &Part,
@@ -169,7 +169,7 @@ pub async fn read<T: Send + 'static>(
             opened.with_context(|| format!("could not read {} of the backup", part.name))?;
         let mut decoder = zstd::Decoder::new(opened).context("could not start decompression")?;
         let taken = take(&mut decoder);
-        // What is wrong with the object explains what is wrong with its content.
+        // Report damage to the object first, because it explains any error in the contents.
         let rest = io::copy(&mut decoder, &mut io::sink());
         drop(decoder);
         io::copy(&mut object, &mut io::sink()).with_context(damaged)?;
@@ -197,7 +197,7 @@ fn copy(from: &mut impl Read, mut to: File, buffer: &mut [u8]) -> io::Result<()>
     }
 }
 
-/// Makes a file. Its directory may be an entry of another part, which is unpacked at the same time.
+/// Creates a file. Its directory may be an entry of another part, which is unpacked at the same time.
 fn create(path: &Path) -> io::Result<File> {
     match (File::create(path), path.parent()) {
         (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
@@ -208,10 +208,10 @@ fn create(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Unpacks an archive into a directory. A name that leads out of it is refused.
+/// Unpacks an archive into a directory. A path outside the directory is refused.
 ///
 /// # Errors
-/// The archive is no archive, or the disk does not take it.
+/// The archive is invalid, or a write fails.
 pub fn unpack(from: &mut dyn Read, into: &Path) -> Result<()> {
     let mut archive = tar::Archive::new(from);
     let mut buffer = vec![0; COPIED_BYTES];
@@ -223,7 +223,7 @@ pub fn unpack(from: &mut dyn Read, into: &Path) -> Result<()> {
         if !name.components().all(is_below) {
             bail!("file {} of the backup is outside the target directory", name.display());
         }
-        // Tablespaces become directories of the data directory: nodes of one machine would share them.
+        // Tablespaces are placed inside the data directory, because nodes on one host would otherwise share them.
         let kind = entry.header().entry_type();
         if kind.is_symlink() {
             continue;

@@ -10,11 +10,11 @@ use time::OffsetDateTime;
 
 use super::store::Store;
 
-/// The folder of the restore points of a cluster.
+/// The directory of a cluster's restore points.
 const POINTS: &str = "points";
-/// A server takes no longer name.
+/// Longer names would exceed the server's limit.
 const NAME_LENGTH_MAX: usize = 50;
-/// What the names of those begin with that the cluster makes by itself.
+/// The name prefix of the restore points that the cluster creates automatically.
 pub const OWN: &str = "auto-";
 
 /// A restore point.
@@ -22,13 +22,13 @@ pub const OWN: &str = "auto-";
 pub struct Point {
     /// Its name.
     pub name: String,
-    /// Everything committed until then, on any node, is before it.
+    /// Everything that any node had committed by this time precedes the restore point.
     pub at: OffsetDateTime,
-    /// The node in whose WAL it is.
+    /// The node whose WAL contains the restore point.
     pub node: NodeId,
-    /// The life of that node.
+    /// The incarnation of that node.
     pub incarnation: Incarnation,
-    /// Its place there.
+    /// The position in that node's WAL.
     pub lsn: Lsn,
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn remove(store: &Store, point: &Point) -> Result<()> {
     store.delete(&point.object()).await
 }
 
-/// Refuses a name that cannot be one.
+/// Rejects an invalid restore point name.
 pub fn check(name: &str) -> Result<()> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
     ensure!(
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_the_object_says_all() {
+    fn a_restore_point_round_trips_through_its_object_name() {
         let point = Point {
             name: "before-2.0_x".to_owned(),
             at: OffsetDateTime::from_unix_timestamp_nanos(1_766_447_223_123_456_000).unwrap(),

@@ -11,23 +11,23 @@ use time::format_description::well_known::Rfc3339;
 
 use super::store::Store;
 
-/// The form of a backup that is whole by itself.
+/// The format of a full backup.
 const FORMAT_FULL: u32 = 1;
-/// The form of one that needs another, which earlier versions cannot restore.
+/// The format of an incremental backup, which earlier versions cannot restore.
 const FORMAT_INCREMENTAL: u32 = 2;
 /// The format of a backup with [`Content::Rows`], and the newest that this version reads.
 const FORMAT_ROWS: u32 = 3;
-/// The folder of the backups of a cluster.
+/// The directory of a cluster's backups.
 pub const BASE: &str = "base";
-/// The name of the record in the folder of its backup.
+/// The name of the record in the directory of its backup.
 const NAME: &str = "backup.json";
 
 /// A backup: a set of node copies that share one restore point.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The form of this record.
+    /// The format of this record.
     pub format: u32,
-    /// Its name.
+    /// The backup's ID.
     pub id: String,
     /// The cluster.
     pub cluster_id: uuid::Uuid,
@@ -37,25 +37,25 @@ pub struct Record {
     /// The other node copies. This version writes none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_copies: Vec<NodeCopy>,
-    /// The lives of all nodes there ever were: what is restored begins others.
+    /// The incarnations of all current and former nodes. Restored nodes start new incarnations.
     pub incarnations: BTreeMap<NodeId, Incarnation>,
     /// The version of the server, such as 150018.
     pub postgres_version: u32,
-    /// When it was begun.
+    /// The start time of the backup.
     #[serde(with = "time::serde::rfc3339")]
     pub begun_at: OffsetDateTime,
-    /// Everything committed until then, on any node, is in it.
+    /// The backup contains everything that any node had committed by this time.
     #[serde(with = "time::serde::rfc3339")]
     pub point_at: OffsetDateTime,
-    /// The backup before it, if it holds only what has changed since.
+    /// The base backup, if this backup is incremental.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub based_on: Option<String>,
-    /// How large the server was then, if it holds less.
+    /// The full size of the server at that time, if this backup is incremental.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub whole_bytes: Option<u64>,
-    /// What it holds, uncompressed.
+    /// The uncompressed size.
     pub bytes: u64,
-    /// How large it is in the store.
+    /// The size in the backup store.
     pub stored_bytes: u64,
     /// Whether the cluster configuration is stored with the backup.
     #[serde(default)]
@@ -71,13 +71,13 @@ pub struct NodeCopy {
     pub incarnation: Incarnation,
     /// The timeline of the WAL.
     pub timeline: u32,
-    /// From where on its restore needs the WAL.
+    /// The start of the WAL that a restore needs.
     #[serde(with = "text")]
     pub start_lsn: Lsn,
-    /// The restore point, up to where its restore needs it.
+    /// The restore point, which is the end of the WAL that a restore needs.
     #[serde(with = "text")]
     pub point_lsn: Lsn,
-    /// The size of a segment of the WAL.
+    /// The WAL segment size.
     pub segment_bytes: u64,
     /// Its parts.
     pub parts: Vec<Part>,
@@ -86,27 +86,27 @@ pub struct NodeCopy {
 /// An object of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// Its name in the folder of the backup.
+    /// The object's name in the backup's directory.
     pub name: String,
-    /// What it holds.
+    /// The kind of content.
     pub content: Content,
-    /// How large that is.
+    /// The uncompressed size.
     pub bytes: u64,
-    /// How large the object is.
+    /// The size of the stored object.
     pub stored_bytes: u64,
     /// The CRC-32C of the object.
     pub crc32c: u32,
 }
 
-/// What a part holds, compressed.
+/// The kind of content that a part stores in compressed form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Content {
     /// Files of the data directory.
     Data,
-    /// Files of the tablespace with this number.
+    /// Files of the tablespace with this OID.
     Tablespace(u32),
-    /// The server's own list of all files.
+    /// The server's backup manifest.
     Manifest,
     /// The rows of other nodes in the database with this OID, as one entry of `shard_archive.sql` per line.
     Rows(u32),
@@ -137,36 +137,36 @@ impl Record {
         label(&self.id)
     }
 
-    /// How large it is when it is restored.
+    /// The size of the backup after a restore.
     pub fn restored_bytes(&self) -> u64 {
         let files = self.copy.parts.iter().filter(|part| !part.has_rows());
         self.whole_bytes.unwrap_or(files.map(|part| part.bytes).sum())
     }
 
-    /// When it was begun, for people.
+    /// The start time, formatted for display.
     pub fn begun(&self) -> String {
         seconds(self.begun_at)
     }
 }
 
-/// What a restore point is called in the WAL.
+/// The name of a restore point in the WAL.
 pub fn label(name: &str) -> String {
     format!("synapsedb {name}")
 }
 
-/// A moment in UTC, to the second.
+/// Formats a timestamp in UTC, to the second.
 pub fn seconds(at: OffsetDateTime) -> String {
     let at = at.to_offset(time::UtcOffset::UTC).replace_nanosecond(0).unwrap_or(at);
     at.format(&Rfc3339).unwrap_or_default()
 }
 
-/// Writes the record: from now on, the backup counts.
+/// Writes the record, which makes the backup valid.
 pub(crate) async fn write(store: &Store, record: &Record) -> Result<()> {
     let text = serde_json::to_vec_pretty(record)?;
     store.put(&format!("{BASE}/{}/{NAME}", record.id), text).await
 }
 
-/// The form of a new record.
+/// The format of a new record.
 pub(crate) fn format(based_on: Option<&Record>, parts: &[Part]) -> u32 {
     if parts.iter().any(Part::has_rows) {
         FORMAT_ROWS
@@ -177,10 +177,10 @@ pub(crate) fn format(based_on: Option<&Record>, parts: &[Part]) -> u32 {
     }
 }
 
-/// The backups that one needs beside itself, the whole one first.
+/// The backups that a backup depends on, starting with the full backup.
 ///
 /// # Errors
-/// One of them is not there, or the store does not answer.
+/// A backup is missing, or the store does not respond.
 pub async fn needed_by(store: &Store, record: &Record) -> Result<Vec<Record>> {
     let mut needed: Vec<Record> = Vec::new();
     while let Some(id) = &needed.last().unwrap_or(record).based_on {
@@ -195,7 +195,7 @@ pub async fn needed_by(store: &Store, record: &Record) -> Result<Vec<Record>> {
     Ok(needed)
 }
 
-/// Removes the record, and with it the backup. What it named is only waste then.
+/// Removes the record, which invalidates the backup. The objects that it referenced become garbage.
 pub(crate) async fn remove(store: &Store, id: &str) -> Result<()> {
     store.delete(&format!("{BASE}/{id}/{NAME}")).await
 }
@@ -242,7 +242,7 @@ pub async fn all(store: &Store) -> Result<Vec<Record>> {
     among(store, &store.folders(BASE).await?).await
 }
 
-/// Those of these names that are complete, the newest first.
+/// The complete backups among these IDs, newest first.
 pub(super) async fn among(store: &Store, ids: &[String]) -> Result<Vec<Record>> {
     let mut records = Vec::new();
     for id in ids {
@@ -252,7 +252,7 @@ pub(super) async fn among(store: &Store, ids: &[String]) -> Result<Vec<Record>> 
     Ok(records)
 }
 
-/// A position as PostgreSQL writes it.
+/// Serializes an LSN in PostgreSQL's text format.
 mod text {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use synapsedb_core::lsn::Lsn;

@@ -14,22 +14,22 @@ const NAME: &str = "drill.json";
 pub struct RestoreTest {
     /// The backup.
     pub id: String,
-    /// When.
+    /// The time of the test.
     #[serde(with = "time::serde::rfc3339")]
     pub at: OffsetDateTime,
-    /// Why it could not be restored, or what was wrong; nothing if all was well.
+    /// Why the restore or its verification failed; `None` on success.
     pub failure: Option<String>,
-    /// The rows that were found equal; nothing if they were not compared.
+    /// The rows that matched; `None` if no comparison was made.
     #[serde(default)]
     pub compared: Option<ComparisonSummary>,
 }
 
-/// Writes down what came of it.
+/// Stores the result of a restore test.
 pub async fn write(store: &Store, drill: &RestoreTest) -> Result<()> {
     store.put(NAME, serde_json::to_vec(drill)?).await
 }
 
-/// What came of the last one.
+/// The result of the last restore test.
 pub async fn last(store: &Store) -> Result<Option<RestoreTest>> {
     Ok(match store.get(NAME).await? {
         Some(bytes) => serde_json::from_slice(&bytes).ok(),

@@ -9,7 +9,7 @@ use super::store::Store;
 
 const HOLDS: &str = "holds";
 const RENEWED_EVERY: Duration = Duration::from_secs(60);
-/// After this time without a renewal its reader is gone.
+/// A lock expires after this time without a renewal, because its reader is assumed to be gone.
 const LASTS_SECONDS: i64 = 15 * 60;
 
 /// Protects one backup, and everything that it depends on, from expiry.
@@ -20,7 +20,7 @@ pub struct RetentionLock {
 }
 
 impl RetentionLock {
-    /// Who may only read the store goes on without it.
+    /// A caller with read-only access to the store continues without the lock.
     pub async fn acquire(store: &Store, id: &str) -> Self {
         let name = format!("{HOLDS}/{id}={}", uuid::Uuid::new_v4());
         let _ = store.put(&name, Vec::new()).await;
@@ -34,14 +34,14 @@ impl RetentionLock {
         Self { store: store.clone(), name, renewing: AbortOnDropHandle::new(renewing) }
     }
 
-    /// Ends it before it runs out.
+    /// Releases the lock before it expires.
     pub async fn release(self) {
         drop(self.renewing);
         let _ = self.store.delete(&self.name).await;
     }
 }
 
-/// The backups that are held. Holds that have run out are removed.
+/// The locked backups. Expired locks are removed.
 pub(super) async fn locked_backups(store: &Store) -> Result<Vec<String>> {
     let (now, mut locked_backups) = (time::OffsetDateTime::now_utc().unix_timestamp(), Vec::new());
     for (name, meta) in store.list(HOLDS).await? {

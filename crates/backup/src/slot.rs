@@ -56,7 +56,7 @@ async fn watch(context: &BackupContext) -> Result<()> {
     let client = client::connect(&context.postgres.local().named("synapsedb archive")).await?;
     let mut samples: VecDeque<(Instant, Lsn)> = VecDeque::new();
     while let Some(Slot { restart: Some(restart), flushed }) = read(&client).await? {
-        // A new slot starts at the last checkpoint, and a burst of WAL is archived at once. Neither is a backlog.
+        // A new slot starts at the last checkpoint, and a burst of WAL is archived immediately. Neither is a backlog.
         if let Some((_, earlier)) = samples.back().filter(|(_, earlier)| *earlier > restart) {
             enforce_limit(context, &client, restart, earlier.bytes_since(restart)).await?;
         }

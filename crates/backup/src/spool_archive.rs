@@ -23,11 +23,11 @@ use synapsedb_spool::{Frame, Piece, Reader, Spool, SpoolError};
 use super::store::Store;
 use super::wal;
 
-/// The folder of what was received.
+/// The directory of the received transactions.
 pub(crate) const RECEIVED: &str = "received";
-/// An object has about so much before it is compressed, or one frame more.
+/// The approximate uncompressed size of an object, which one frame can exceed.
 const OBJECT_BYTES: u64 = 8 << 20;
-/// So many objects are written before the WAL has its turn again.
+/// The number of objects that are written before WAL archiving resumes.
 const OBJECTS_AT_ONCE: usize = 8;
 
 /// The commit times of one node can deviate from its commit order by this much.
@@ -39,12 +39,12 @@ pub type NodeIncarnation = (NodeId, Incarnation);
 /// The transactions of one incarnation in one database.
 pub type StreamId = (DatabaseId, NodeIncarnation);
 
-/// The folder of what a life has received.
+/// The directory of the transactions that an incarnation has received.
 pub(crate) fn folder((node, incarnation): NodeIncarnation) -> String {
     format!("{RECEIVED}/{node}-{incarnation}")
 }
 
-/// An object, by its name.
+/// An object, as described by its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
     first: Lsn,
@@ -68,10 +68,10 @@ impl Object {
         Some(((database, life), Self { first, written_ms, complete, last, name: name.to_owned() }))
     }
 
-    /// What it holds.
+    /// Reads the object's frames.
     ///
     /// # Errors
-    /// It is gone or damaged.
+    /// The object is missing or damaged.
     pub async fn frames(&self, store: &Store) -> Result<Vec<Frame>> {
         let mut bytes = Bytes::from(wal::unpacked(store, &self.name).await?);
         let mut frames = Vec::new();
@@ -87,10 +87,10 @@ impl Object {
     }
 }
 
-/// What an incarnation has received of each stream, in order.
+/// The objects that an incarnation has archived for each stream, in order.
 ///
 /// # Errors
-/// The store does not answer.
+/// The store does not respond.
 pub async fn list(store: &Store, life: NodeIncarnation) -> Result<BTreeMap<StreamId, Vec<Object>>> {
     let mut found: BTreeMap<StreamId, Vec<Object>> = BTreeMap::new();
     for (name, _) in store.list(&folder(life)).await? {
@@ -131,17 +131,17 @@ pub async fn check(
 /// Archives what this node receives.
 pub(super) struct Archive {
     folder: String,
-    /// The last transaction of each life that was archived before.
+    /// The last transaction of each stream that was archived earlier.
     known: BTreeMap<StreamId, Lsn>,
     cursors: BTreeMap<StreamId, SpoolCursor>,
     databases: ArchiveHold,
 }
 
 impl Archive {
-    /// Goes on where the store has something of this life already.
+    /// Resumes after the objects that the store already has for this incarnation.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub(super) async fn new(
         store: &Store,
         life: NodeIncarnation,
@@ -158,10 +158,10 @@ impl Archive {
         })
     }
 
-    /// Archives what has come since the last time.
+    /// Archives the transactions received since the last call.
     ///
     /// # Errors
-    /// The store does not take it, or a spool cannot be read.
+    /// A write to the store fails, or a spool cannot be read.
     pub(super) async fn put_new(
         &mut self,
         store: &Store,
@@ -186,7 +186,7 @@ impl Archive {
                             self.databases.advance(database, life.0, tail);
                         }
                     }
-                    // All nodes have applied what is gone.
+                    // All nodes have applied the transactions that were trimmed from the spool.
                     Err(error) if matches!(error.downcast_ref(), Some(SpoolError::Gone { .. })) => {
                         self.known.remove(&stream);
                     }
@@ -201,7 +201,7 @@ impl Archive {
     fn start_of(&self, stream: StreamId, replication: &replication::Handle) -> Lsn {
         match (self.known.get(&stream), stream) {
             (Some(known), _) => *known,
-            // What was applied before is in the WAL, or in the backup with which it begins.
+            // Transactions applied earlier are in the WAL or in the base backup.
             (None, (DatabaseId::MAIN, (origin, _))) => replication.applied().durable().get(origin),
             // The database may have been resumed since the previous write.
             (None, _) => Lsn::ZERO,
@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_that_is_begun_anew_comes_behind_its_first_beginning() {
+    fn a_restarted_transaction_sorts_after_its_first_attempt() {
         let object = |first: u64, complete: u64, last: u64, written: u64| {
             let name = format!(
                 "received/2-1/3-4/{first:016X}-{complete:016X}-{last:016X}-{written:X}.zst"

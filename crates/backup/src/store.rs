@@ -24,7 +24,7 @@ use super::s3;
 const PUT_TIMEOUT: Duration = Duration::from_secs(60);
 const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 
-/// The backups of one cluster, or what is above those of all.
+/// The backups of one cluster, or the root that contains the backups of all clusters.
 #[derive(Clone, Debug)]
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
@@ -32,16 +32,16 @@ pub struct Store {
     uploads: Arc<dyn ObjectStore>,
     bucket: Option<AmazonS3>,
     root: Path,
-    /// What the configuration calls it.
+    /// The store's name in the configuration.
     name: String,
     key: Arc<Keys>,
 }
 
 impl Store {
-    /// Opens what the configuration names. Nothing is asked of it before the first use.
+    /// Opens the configured store. No request is sent before the first use.
     ///
     /// # Errors
-    /// The name is of no kind that is known, the directory cannot be made, or there is no key for the bucket.
+    /// The kind of store is unknown, the directory cannot be created, or there are no credentials for the bucket.
     pub fn open(config: &Config) -> Result<Self> {
         Self::with_keys(config, Arc::new(Keys::load(config)?))
     }
@@ -74,19 +74,19 @@ impl Store {
         Ok(Self { objects, uploads, bucket: client, root, name: name.to_owned(), key })
     }
 
-    /// Whether it is a directory that nobody has made yet: then nothing is in it.
+    /// Whether the store is a directory that does not exist yet, and is therefore empty.
     pub fn is_absent(config: &Config) -> bool {
         let name = config.store.trim();
         let path = name.strip_prefix("file://").unwrap_or(name);
         !path.contains("://") && !FilePath::new(path).exists()
     }
 
-    /// What it is called.
+    /// The store's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// By what its rows are encrypted.
+    /// The store's encryption keys.
     pub(super) fn key(&self) -> &Arc<Keys> {
         &self.key
     }
@@ -95,7 +95,7 @@ impl Store {
         self.key = keys;
     }
 
-    /// What is below a name.
+    /// The part of the store under a prefix.
     pub fn below(&self, name: &str) -> Self {
         Self { root: self.root.clone().join(name), ..self.clone() }
     }
@@ -104,10 +104,10 @@ impl Store {
         name.split_terminator('/').fold(self.root.clone(), |path, part| path.join(part))
     }
 
-    /// Writes an object as a whole.
+    /// Writes a complete object.
     ///
     /// # Errors
-    /// The store does not take it.
+    /// The write fails.
     pub async fn put(&self, name: &str, bytes: impl Into<Bytes>) -> Result<()> {
         let bytes: Bytes = bytes.into();
         let limit =
@@ -129,10 +129,10 @@ impl Store {
         self.bucket.as_ref()
     }
 
-    /// Reads an object as a whole; `None` when there is none.
+    /// Reads a complete object; `None` if it does not exist.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>> {
         let failed = || format!("could not read {name} from {}", self.name);
         match self.objects.get(&self.path(name)).await {
@@ -142,14 +142,14 @@ impl Store {
         }
     }
 
-    /// Reads an object bit by bit, on a thread that may wait.
+    /// Returns a streaming reader for an object, for use on a thread that may block.
     ///
     /// # Errors
-    /// It is not there, or the store does not answer.
+    /// The object does not exist, or the store does not respond.
     pub async fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         let found = self.objects.get(&self.path(name)).await;
         let found = found.with_context(|| format!("could not read {name} from {}", self.name))?;
-        // A file of this machine needs no detour.
+        // Read a local file directly.
         if let GetResultPayload::File(file, _) = found.payload {
             return Ok(Box::new(file));
         }
@@ -157,10 +157,10 @@ impl Store {
         Ok(Box::new(SyncIoBridge::new(StreamReader::new(bytes))))
     }
 
-    /// How long an object is; `None` when there is none.
+    /// The size of an object; `None` if it does not exist.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn length(&self, name: &str) -> Result<Option<u64>> {
         match self.objects.head(&self.path(name)).await {
             Ok(meta) => Ok(Some(meta.size)),
@@ -171,10 +171,10 @@ impl Store {
         }
     }
 
-    /// The objects below a name, in the order of their names, which are answered without what is above this store.
+    /// Lists the objects under a prefix, sorted by name. The names are relative to this store.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn list(&self, below: &str) -> Result<Vec<(String, ObjectMeta)>> {
         let listed = self.objects.list(Some(&self.path(below))).try_collect::<Vec<_>>().await;
         let listed =
@@ -189,10 +189,10 @@ impl Store {
         Ok(named)
     }
 
-    /// What lies directly below, without what is further down.
+    /// Lists the directories directly under a prefix, without recursion.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn folders(&self, below: &str) -> Result<Vec<String>> {
         let above = self.path(below);
         let listed = self.objects.list_with_delimiter(Some(&above)).await;
@@ -204,10 +204,10 @@ impl Store {
         Ok(names)
     }
 
-    /// Removes an object. One that is not there is no error.
+    /// Removes an object. A missing object is not an error.
     ///
     /// # Errors
-    /// The store does not let it go.
+    /// The store rejects the deletion.
     pub async fn delete(&self, name: &str) -> Result<()> {
         match self.objects.delete(&self.path(name)).await {
             Err(error) if !matches!(error, object_store::Error::NotFound { .. }) => {
@@ -241,6 +241,6 @@ fn directory(path: &FilePath) -> Result<Arc<dyn ObjectStore>> {
     }
     let store = LocalFileSystem::new_with_prefix(path)
         .with_context(|| format!("could not open backup directory {}", path.display()))?;
-    // What a backup names must be there after the machine has lost its power.
+    // The objects that a backup references must survive a power failure.
     Ok(Arc::new(store.with_automatic_cleanup(true).with_fsync(true)))
 }

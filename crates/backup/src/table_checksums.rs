@@ -10,11 +10,11 @@ use synapsedb_pg::client::{self, Client};
 use synapsedb_pg::{Config as PgConfig, replication};
 use utoipa::ToSchema;
 
-/// How many tables that differ are named.
+/// The maximum number of differing tables that are listed.
 const NAMED_MAX: usize = 10;
 /// The result columns of the query that counts a table.
 const COLUMNS: [&str; 2] = ["bigint", "text"];
-/// It is one process of load, and takes as long as it needs, but does not wait for ever for others.
+/// The census uses a single process and has no time limit, but does not wait for locks indefinitely.
 const SETTINGS: [(&str, &str); 5] = [
     ("max_parallel_workers_per_gather", "0"),
     ("statement_timeout", "0"),
@@ -65,7 +65,7 @@ fn session(server: &PgConfig) -> PgConfig {
 }
 
 impl TableChecksums {
-    /// Of a server that is written meanwhile. `progress` hears how many tables of all are done.
+    /// Takes a census of a server that is being written to. `progress` receives the finished and total table counts.
     pub(crate) async fn of_running(
         server: &PgConfig,
         progress: impl FnMut(usize, usize),
@@ -144,7 +144,7 @@ async fn count(
             None => table.get(1),
         };
         let row = match client.query_opt(&sql, &[]).await {
-            // Locked; no such table, column or schema any more; given to a new owner.
+            // The table is locked or has a new owner, or the table, a column or the schema no longer exists.
             Err(error)
                 if error.code().is_some_and(|code| {
                     matches!(code.code(), "55P03" | "42P01" | "42703" | "3F000" | "25006")

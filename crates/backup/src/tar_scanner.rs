@@ -1,16 +1,16 @@
 //! Finds the boundaries between the entries of a streamed tar archive, where the archive can be split.
 
-/// The size of a tar header, and of what contents are rounded up to.
+/// The size of a tar header, and the unit to which contents are padded.
 const BLOCK: u64 = 512;
-/// Where the header has the size of the contents.
+/// The header field with the size of the contents.
 const SIZE: std::ops::Range<usize> = 124..136;
 
 /// The position within the current entry of a streamed tar archive.
 #[derive(Debug, Default)]
 pub(super) struct TarScanner {
-    /// What has come of the next header.
+    /// The bytes of the next header that have been received.
     header: Vec<u8>,
-    /// What is still to come of the contents of the present entry.
+    /// The number of remaining bytes in the current entry.
     rest: u64,
 }
 
@@ -20,7 +20,7 @@ impl TarScanner {
         self.rest == 0 && self.header.is_empty()
     }
 
-    /// Takes note of the next bytes, up to the end of an entry at most. Answers how many that were.
+    /// Consumes bytes, at most up to the end of an entry. Returns the number of bytes consumed.
     pub(super) fn advance(&mut self, bytes: &[u8]) -> usize {
         let mut passed = 0;
         while passed < bytes.len() {
@@ -47,7 +47,7 @@ impl TarScanner {
     }
 }
 
-/// A size as tar writes it: octal digits, or for large ones a binary number behind a byte with its first bit set.
+/// Parses a tar size: octal digits or, for large sizes, a binary number after a byte with its high bit set.
 fn size(field: &[u8]) -> u64 {
     if field.first().is_some_and(|byte| byte & 0x80 != 0) {
         return field[4..].iter().fold(0, |size, byte| (size << 8) | u64::from(*byte));
@@ -63,9 +63,9 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// However the bytes arrive, an archive can be cut after each entry, and the pieces are archives.
+        /// However the input is chunked, an archive can be split after each entry, and the pieces are valid archives.
         #[test]
-        fn pieces_of_an_archive_are_archives(
+        fn an_archive_split_at_entry_boundaries_yields_valid_archives(
             sizes in prop::collection::vec(0_usize..3000, 1..20),
             step in 1_usize..2000,
         ) {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn large_sizes_are_binary() {
+    fn octal_and_binary_entry_sizes_are_parsed() {
         let mut header = tar::Header::new_ustar();
         header.set_size(20 << 30);
         assert_eq!(size(&header.as_bytes()[SIZE]), 20 << 30);

@@ -37,9 +37,9 @@ type FileChecksum = (u64, String);
 /// The amount of data that [`verify`] read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct VerificationSummary {
-    /// How many files of the server.
+    /// The number of server files.
     pub files: usize,
-    /// How large they are.
+    /// Their total size.
     pub bytes: u64,
     /// The amount of WAL.
     pub wal_bytes: u64,
@@ -147,7 +147,7 @@ async fn read_files(
     Ok((files, bytes))
 }
 
-/// Compares the files of a part with the list; answers how many that are, and their size.
+/// Compares the files of a part with the manifest, and returns their number and size.
 fn compare(
     from: &mut dyn Read,
     below: &str,
@@ -159,7 +159,7 @@ fn compare(
         let mut entry = entry?;
         let name = entry.path()?.display().to_string();
         let name = format!("{below}{}", name.trim_start_matches("./"));
-        // The server lists neither directories nor what it makes for the restore alone.
+        // The manifest lists neither directories nor the files that the server generates only for the restore.
         let Some((size, checksum)) = listed.get(&name) else { continue };
         let mut sum = 0;
         let mut buffer = vec![0; 64 << 10];

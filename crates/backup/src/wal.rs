@@ -18,14 +18,14 @@ use super::encryption::{EncryptingWriter, decrypt};
 use super::record::NodeCopy;
 use super::store::Store;
 
-/// The folder of the WAL of a cluster.
+/// The directory of a cluster's WAL archive.
 pub(crate) const WAL: &str = "wal";
-/// How many pieces are fetched at once.
+/// The number of objects that are fetched concurrently.
 const FETCHED: usize = 4;
-/// Much faster than a server writes.
+/// This level compresses much faster than a server writes WAL.
 const LEVEL: i32 = 1;
 
-/// A piece of the WAL of one life of a node.
+/// An archived range of the WAL of one incarnation of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub(crate) name: String,
@@ -37,7 +37,7 @@ pub struct Piece {
     pub stored_bytes: u64,
 }
 
-/// The folder of the WAL of a life.
+/// The directory of an incarnation's WAL.
 pub(crate) fn life(node: NodeId, incarnation: Incarnation) -> String {
     format!("{WAL}/{node}-{incarnation}")
 }
@@ -46,7 +46,7 @@ fn name(timeline: u32, start: Lsn, end: Lsn) -> String {
     format!("{timeline:08X}-{:016X}-{:016X}.zst", start.0, end.0)
 }
 
-/// From where to where a piece goes, by its name.
+/// Parses the start and end of a piece from its name.
 pub(super) fn range(name: &str) -> Option<(Lsn, Lsn)> {
     let mut numbers = name.rsplit('/').next()?.strip_suffix(".zst")?.split('-').skip(1);
     let mut next = || Some(Lsn(u64::from_str_radix(numbers.next()?, 16).ok()?));
@@ -82,7 +82,7 @@ pub(super) async fn packed(
     packed.await.context("compression was interrupted")?.context("could not compress WAL")
 }
 
-/// What [`packed`] was given, from the store.
+/// Reads an object from the store, and reverses [`packed`].
 pub(super) async fn unpacked(store: &Store, name: &str) -> Result<Vec<u8>> {
     let object = store.get(name).await?;
     let object = object.with_context(|| format!("{name} no longer exists"))?;
@@ -93,7 +93,7 @@ pub(super) async fn unpacked(store: &Store, name: &str) -> Result<Vec<u8>> {
     bytes.with_context(|| format!("could not read {name}"))
 }
 
-/// What is archived of a life, in order.
+/// The archived WAL of an incarnation, in order.
 pub(crate) async fn pieces(
     store: &Store,
     node: NodeId,
@@ -109,14 +109,14 @@ pub(crate) async fn pieces(
     Ok(pieces)
 }
 
-/// Those that hold the WAL from `from` on without a gap, and up to where that is.
+/// The pieces that contain contiguous WAL starting at `from`, and the position at which that WAL ends.
 fn without_gap(pieces: &[Piece], from: Lsn) -> (Vec<Piece>, Lsn) {
     let (mut through, mut held) = (from, Vec::new());
     for piece in pieces.iter().filter(|piece| piece.end > from) {
         if piece.start > through {
             break;
         }
-        // An archiver that was killed may have begun the same piece again.
+        // An archiver that was killed may have restarted the same piece.
         if piece.end > through {
             through = piece.end;
             held.push(piece.clone());
@@ -194,7 +194,7 @@ pub async fn last_commit(
     Ok(scan(store, copy, pieces, |_| true).await?.last_commit)
 }
 
-/// The beginning of the segment with a position: a server reads its WAL from there.
+/// The start of the segment that contains a position. A server reads its WAL from there.
 pub(crate) fn segment_of(lsn: Lsn, segment_bytes: u64) -> Lsn {
     Lsn(lsn.0 - lsn.0 % segment_bytes)
 }
@@ -272,7 +272,7 @@ fn write_at(
         let path = pg_wal.join(segment_name(timeline, number, segment_bytes));
         let file = File::options().create(true).truncate(false).write(true).open(&path);
         let written = file.and_then(|file| {
-            // A segment is as long as all others, whatever of it was written.
+            // Every segment has the full size, however much of it was written.
             file.set_len(segment_bytes)?;
             file.write_all_at(&bytes[..length], offset)
         });
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_ends_what_can_be_replayed() {
+    fn replayable_wal_ends_at_the_first_gap() {
         let pieces = [piece(0, 10), piece(10, 20), piece(10, 25), piece(25, 30), piece(31, 40)];
         let (held, through) = without_gap(&pieces, Lsn(12));
         assert_eq!(through, Lsn(30));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_become_segments() {
+    fn archived_wal_is_written_into_full_size_segment_files() {
         let dir = tempfile::tempdir().unwrap();
         let segment = 1 << 20;
         write_at(dir.path(), 3, segment, Lsn(0x1_001f_fffe), b"abcd").unwrap();

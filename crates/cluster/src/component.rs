@@ -18,7 +18,7 @@ pub const LAG_WARNING: &str = "replication_lag";
 
 /// A component that is ready to run. Nothing of it runs before it is added to [`Components`].
 pub struct Component<H> {
-    /// How later components know it.
+    /// The handle through which later components use this component.
     pub handle: H,
     tasks: Vec<(&'static str, BoxedTask)>,
     metrics: Registry,
@@ -26,7 +26,7 @@ pub struct Component<H> {
 }
 
 impl<H> Component<H> {
-    /// A component that so far does nothing and shows nothing.
+    /// Creates a component without tasks, metrics or routes.
     pub fn new(handle: H) -> Self {
         let (metrics, surface) = (Registry::default(), ApiSurface::default());
         Self { handle, tasks: Vec::new(), metrics, surface }
@@ -112,8 +112,7 @@ impl<H> Component<H> {
         self
     }
 
-    /// Its handle, its metrics and its loops, without an agent around them: for tests. The future ends as
-    /// [`Tasks::run`].
+    /// Returns the handle, metrics and tasks for tests without an agent. The future completes like [`Tasks::run`].
     pub fn alone(self, stop: Shutdown) -> (H, Registry, impl Future<Output = Result<()>> + Send) {
         let mut tasks = Tasks::new(stop);
         let loops = self.tasks;
@@ -127,19 +126,19 @@ impl<H> Component<H> {
     }
 }
 
-/// The components of one process: they run from the moment they are added, and stop together.
+/// The components of one process. Each component starts when it is added, and all stop together.
 pub struct Components {
     tasks: Tasks,
     surface: ApiSurface,
 }
 
 impl Components {
-    /// None yet; all that are added stop when `stop` is cancelled.
+    /// Creates an empty set. Components that are added stop when `stop` is cancelled.
     pub fn new(stop: Shutdown) -> Self {
         Self { tasks: Tasks::new(stop), surface: ApiSurface::default() }
     }
 
-    /// Runs a component and keeps what it shows.
+    /// Starts a component and collects its API surface.
     pub fn add<H>(&mut self, component: Component<H>) -> H {
         let Component { handle, tasks, metrics, surface } = component;
         for (name, run) in tasks {
@@ -160,10 +159,10 @@ impl Components {
         std::mem::take(&mut self.surface)
     }
 
-    /// Waits until they are told to stop, or one of them ends. See [`Tasks::run`].
+    /// Waits until shutdown is requested or a component exits. See [`Tasks::run`].
     ///
     /// # Errors
-    /// The error of the first one that ended by itself.
+    /// The error of the first component that exited unexpectedly.
     pub async fn run(self, grace: Duration) -> Result<()> {
         self.tasks.run(grace).await
     }
@@ -197,13 +196,13 @@ pub type Gateway = Box<dyn FnOnce(axum::Router) -> axum::Router + Send + Sync>;
 pub struct ApiSurface {
     /// Routes with their description, each on its port.
     pub routes: Vec<(Port, axum::Router, OpenApi)>,
-    /// What `/metrics` shows.
+    /// The registries that `/metrics` exposes.
     pub metrics: Vec<Registry>,
-    /// What `/ready` asks, in the order in which a person would look.
+    /// The checks of `/ready`, in the order in which an operator would investigate them.
     pub readiness_checks: Vec<(&'static str, ReadinessCheck)>,
-    /// What `/ready` tells beside that.
+    /// The warnings that `/ready` reports in addition.
     pub warnings: Vec<(&'static str, WarningSource)>,
-    /// What `/status` shows.
+    /// The sections of `/status`.
     pub status: Vec<(&'static str, StatusSource)>,
     /// The routes of additional databases.
     pub database_routes: Option<DatabaseRoutes>,
@@ -212,7 +211,7 @@ pub struct ApiSurface {
 }
 
 impl ApiSurface {
-    /// Adds what another component shows.
+    /// Adds the API surface of another component.
     pub fn extend(&mut self, other: Self) {
         let Self { routes, metrics, readiness_checks, warnings, status, database_routes, gateway } =
             other;
@@ -242,7 +241,7 @@ pub enum Port {
 }
 
 impl Port {
-    /// All of them.
+    /// All ports.
     pub const ALL: [Self; 5] =
         [Self::Raft, Self::Gossip, Self::Deadlock, Self::Backup, Self::Stats];
 
@@ -257,7 +256,7 @@ impl Port {
         }
     }
 
-    /// The port that serves a path, if it is one of a component.
+    /// The port that serves a path, if the path belongs to a component.
     pub fn of_path(path: &str) -> Option<Self> {
         let first = path.strip_prefix('/')?.split(['/', ';']).next()?;
         Self::ALL.into_iter().find(|port| port.name() == first)

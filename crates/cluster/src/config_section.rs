@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// What a section says by its keys.
+/// Returns the keys and values of a section.
 pub fn keys(section: &impl Serialize) -> serde_json::Map<String, serde_json::Value> {
     match serde_json::to_value(section) {
         Ok(serde_json::Value::Object(keys)) => keys,

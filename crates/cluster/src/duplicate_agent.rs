@@ -15,15 +15,15 @@ use crate::component::Component;
 use crate::peers;
 use crate::runtime::tasks::Shutdown;
 
-/// Asks an agent for the number of its start.
+/// Requests an agent's boot ID.
 const BOOT: &str = "agent.boot";
-/// Asks a peer to ask that of the node that calls.
+/// Asks a peer to request the boot ID from the calling node.
 const CHECK_DUPLICATE: &str = "agent.twin";
-/// How long the node at the known address may take to answer.
+/// The response timeout for the node at the known address.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a peer may take with all of that.
+/// The timeout for a peer's entire check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two looks.
+/// The interval between checks.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Periodically checks for a second agent with this node's identity.
@@ -33,10 +33,10 @@ struct DuplicateDetector {
     boot: Uuid,
 }
 
-/// Serves the two questions, and looks once before anything else of this node is heard.
+/// Registers both services, and runs one check before this node sends anything else.
 ///
 /// # Errors
-/// Another agent answers as this node. Nothing was changed.
+/// Another agent responds as this node. Nothing was changed.
 pub async fn new(peers: &peers::Handle, node: NodeId) -> Result<Component<()>> {
     let boot = Uuid::new_v4();
     peers.serve(BOOT, move |_, _| {
@@ -46,7 +46,7 @@ pub async fn new(peers: &peers::Handle, node: NodeId) -> Result<Component<()>> {
     peers.serve(CHECK_DUPLICATE, move |from, boot| {
         let peers = caller.clone();
         Box::pin(async move {
-            // Who cannot be reached is nobody's twin now.
+            // An unreachable agent does not count as a duplicate.
             let there = peers.call_within(from, BOOT, Bytes::new(), CALLBACK_TIMEOUT).await.ok();
             let other = there.filter(|there| *there != boot).and_then(|_| peers.address(from));
             Ok(Bytes::from(other.unwrap_or_default()))
@@ -58,7 +58,7 @@ pub async fn new(peers: &peers::Handle, node: NodeId) -> Result<Component<()>> {
 }
 
 impl DuplicateDetector {
-    /// Looks again and again until `stop`.
+    /// Repeats the check until `stop`.
     ///
     /// # Errors
     /// As [`new`].

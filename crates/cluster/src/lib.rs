@@ -6,8 +6,8 @@
 //!
 //! **Layers:** `audit` · `config_section` · `identity` · `metrics` · `os` ← `runtime` ← `component` ← `tls` ←
 //! `http` ← `postgres` ← `peers` ← `duplicate_agent` · `gossip` · `raft` · `relocation` ←
-//! `handles` · `maintenance_service` · `members` · `replication_service` · `shard_service` · `transaction_service` ←
-//! `database_service`
+//! `handles` · `lock_service` · `maintenance_service` · `members` · `replication_service` · `shard_service` ←
+//! `transaction_service` ← `database_service`
 
 pub mod audit;
 pub mod component;
@@ -18,6 +18,7 @@ pub mod gossip;
 pub mod handles;
 pub mod http;
 pub mod identity;
+pub mod lock_service;
 pub mod maintenance_service;
 pub mod members;
 pub mod metrics;

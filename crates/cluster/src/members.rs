@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use synapsedb_core::ids::NodeId;
@@ -17,15 +17,13 @@ use crate::runtime::tasks::Shutdown;
 use crate::runtime::tick;
 use crate::{gossip, peers, raft};
 
-/// How long a removed member is still spoken to, so that it learns of it.
-const FAREWELL: Duration = Duration::from_secs(3);
 /// The interval at which relocations and the network delay are passed on.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the members of the cluster.
+/// Tracks the members of the cluster.
 struct Task {
     me: NodeId,
-    /// Those of the configuration.
+    /// The addresses from the configuration.
     seeds: Vec<PeerAddress>,
     state: watch::Receiver<Arc<ClusterState>>,
     peers: peers::Handle,
@@ -33,7 +31,7 @@ struct Task {
     relocations: Arc<Relocations>,
 }
 
-/// Keeps `peers` and `gossip` told; `seeds` are the addresses of the configuration.
+/// Creates the component that updates `peers` and `gossip`. `seeds` are the addresses from the configuration.
 pub fn new(
     me: NodeId,
     seeds: Vec<PeerAddress>,
@@ -51,31 +49,31 @@ pub fn new(
 }
 
 impl Task {
-    /// Follows until `stop`.
+    /// Tracks membership changes until `stop`.
     ///
     /// # Errors
-    /// The cluster state is gone: Raft has ended.
+    /// The cluster state is unavailable because Raft has stopped.
     async fn run(mut self, stop: Shutdown) -> Result<()> {
-        let mut before = BTreeMap::new();
+        let mut before: BTreeMap<NodeId, String> = BTreeMap::new();
+        let mut departed: BTreeMap<NodeId, (String, Instant)> = BTreeMap::new();
         loop {
             let state = self.state.borrow_and_update().clone();
             let removed = |node: &NodeId| {
                 state.members.get(node).is_some_and(|member| member.status == MemberStatus::Removed)
             };
             if removed(&self.me) {
-                // Replication gives the server back, and then ends the agent.
+                // Replication releases the server and then stops the agent.
                 stop.cancelled().await;
                 return Ok(());
             }
             let mut now = book(&self.seeds, &state);
             self.relocations.apply(&mut now);
             let mut shown = now.clone();
-            let leaving =
-                before.iter().filter(|(node, _)| removed(node) && !now.contains_key(node));
-            let leaving: Vec<(NodeId, String)> =
-                leaving.map(|(node, at)| (*node, String::clone(at))).collect();
-            let farewell = !leaving.is_empty();
-            shown.extend(leaving);
+            for (node, address) in before.into_iter().filter(|(node, _)| removed(node)) {
+                departed.insert(node, (address, Instant::now()));
+            }
+            departed.retain(|_, (_, since)| since.elapsed() < raft::FAREWELL);
+            shown.extend(departed.iter().map(|(node, (address, _))| (*node, address.clone())));
             self.peers.require(state.level);
             self.peers.set_members(&shown);
             self.gossip.set_members(&shown);
@@ -86,13 +84,13 @@ impl Task {
                 changed = self.state.changed() => changed.context(
                     "could not watch the cluster state: Raft has stopped"
                 )?,
-                () = tick::rest(if farewell { FAREWELL } else { INTERVAL }) => {}
+                () = tick::rest(INTERVAL) => {}
             }
         }
     }
 }
 
-/// Where everybody is.
+/// Returns the address of every member.
 fn book(seeds: &[PeerAddress], state: &ClusterState) -> BTreeMap<NodeId, String> {
     let unknown = seeds.iter().filter(|seed| !state.members.contains_key(&seed.node));
     let mut book: BTreeMap<_, _> = unknown.map(|seed| (seed.node, seed.address.clone())).collect();
@@ -113,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_knows_better_than_the_configuration() {
+    fn addresses_in_the_cluster_state_override_configured_addresses() {
         let seed =
             |number: u16| PeerAddress { node: node(number), address: format!("seed{number}:1") };
         let seeds = [seed(1), seed(2), seed(3)];

@@ -10,9 +10,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-/// A registry that knows the process: `synapsedb_build_info`, `process_start_time_seconds`,
-/// `process_resident_memory_bytes`, `process_cpu_seconds_total`.
-/// Components register theirs as `synapsedb_<component>_<what>_<unit>`.
+/// A registry with the process metrics: `synapsedb_build_info`, `process_start_time_seconds`,
+/// `process_resident_memory_bytes`, `process_cpu_seconds_total`. Components register theirs as
+/// `synapsedb_<component>_<what>_<unit>`.
 pub fn registry() -> Registry {
     let mut registry = Registry::default();
     let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_is_described() {
+    fn the_registry_includes_build_and_process_metrics() {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &registry()).unwrap();
         assert!(text.contains("synapsedb_build_info{version=\""), "{text}");

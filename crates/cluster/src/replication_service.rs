@@ -36,7 +36,7 @@ pub trait ReplicationService: Send + Sync {
     ) -> BoxFuture<'a, Result<CommitStatus, CallError>>;
 
     /// Completes the wait of a commit that the agent of `node` canceled to release its locks. Returns whether the
-    /// members have confirmed the commit of process `pid`; `false` at once if somebody else canceled the wait.
+    /// members have confirmed the commit of process `pid`; `false` immediately if another process canceled the wait.
     fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool>;
 
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.

@@ -1,6 +1,6 @@
 //! The interface through which the router uses the sharding manager.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,6 +11,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_core::shard::schema::Schema;
+use synapsedb_core::version::VersionVector;
 use synapsedb_pg::sql::effects;
 
 /// What the router needs in a database with distributed tables. The methods may be called from any executor.
@@ -21,12 +22,8 @@ pub trait ShardService: Send + Sync {
     /// Reports that a server has partially stored tables, which this agent does not know until it has read a catalog.
     fn expect_partial_tables(&self, database: DatabaseId);
 
-    /// Waits briefly until a node shows everything that any owner has acknowledged, and returns that node's catalog.
-    fn catch_up(
-        &self,
-        database: DatabaseId,
-        node: NodeId,
-    ) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>> {
+    /// Waits briefly until a node shows everything that any owner has acknowledged.
+    fn catch_up(&self, database: DatabaseId, node: NodeId) -> BoxFuture<'_, anyhow::Result<Round>> {
         self.catch_up_to(database, node, Instant::now())
     }
 
@@ -36,7 +33,7 @@ pub trait ShardService: Send + Sync {
         database: DatabaseId,
         node: NodeId,
         time: Instant,
-    ) -> BoxFuture<'_, anyhow::Result<Arc<Catalog>>>;
+    ) -> BoxFuture<'_, anyhow::Result<Round>>;
 
     /// The shards whose rows and definitions are current on a node without catching up, if `catalog` is current too.
     fn leased_shards(&self, database: DatabaseId, node: NodeId, catalog: &Arc<Catalog>)
@@ -59,6 +56,17 @@ pub trait ShardService: Send + Sync {
 
     /// A running node that stores all of these shards.
     fn replica_of(&self, schema: &Schema, shards: ShardSet) -> Option<NodeId>;
+}
+
+/// The result of [`ShardService::catch_up`].
+#[derive(Clone, Debug)]
+pub struct Round {
+    /// The catalog of the node.
+    pub catalog: Arc<Catalog>,
+    /// The node shows the commits that were acknowledged before this time.
+    pub started: Instant,
+    /// The positions that it shows. Absent while an agent of an earlier release is a member.
+    pub seen: Option<VersionVector>,
 }
 
 /// What a ticket is for.
@@ -91,6 +99,8 @@ pub struct Catalog {
     pub keys: HashMap<String, Key>,
     /// The tables, views and routines.
     pub objects: effects::Catalog,
+    /// The names of the routines.
+    pub routines: HashSet<String>,
     /// Whether a user's trigger can write during a commit.
     pub has_deferred_triggers: bool,
     /// Present if some table is partially stored.

@@ -2,9 +2,12 @@
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use synapsedb_core::deadlock::LockSession;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::shard::Votes;
 use synapsedb_core::two_phase::{Gid, Participant, Scope};
+
+use crate::lock_service::{LockSessions, RemoteLocks};
 
 /// Commits global transactions. The methods may be called from any thread and any executor.
 ///
@@ -12,8 +15,8 @@ use synapsedb_core::two_phase::{Gid, Participant, Scope};
 /// client's transaction, and then calls [`commit`](Self::commit). A transaction for which `commit` is never called is
 /// rolled back.
 pub trait TransactionService: Send + Sync {
-    /// Makes sure that `origin` can coordinate a transaction that is prepared within the next few seconds. Returns at
-    /// once if it recently could.
+    /// Makes sure that `origin` can coordinate a transaction that is prepared within the next few seconds. Returns
+    /// immediately if it recently could.
     fn announce(&self, origin: NodeId) -> BoxFuture<'_, Result<(), CommitFailure>>;
 
     /// Commits or rolls back a prepared transaction. Returns a node on which the committed transaction is visible:
@@ -29,6 +32,15 @@ pub trait TransactionService: Send + Sync {
 
     /// The global transactions that are unfinished on this node.
     fn branches(&self) -> Vec<BranchReport>;
+
+    /// Creates the lock sessions of the transaction with this unique ID, which runs in backend `pid` on `node`.
+    fn remote_locks(&self, id: String, node: NodeId, pid: u32) -> Box<dyn RemoteLocks>;
+
+    /// The sessions that hold locks on this node for the transactions of other nodes.
+    fn lock_sessions(&self) -> Vec<LockSession>;
+
+    /// Ends the wait of such a session with the description of a deadlock. Returns false if none waits in `pid`.
+    fn abort_lock_wait(&self, pid: u32, detail: String) -> bool;
 }
 
 /// A request to commit a transaction that is prepared on the origin that its GID names.
@@ -45,6 +57,9 @@ pub struct CommitRequest {
     pub votes: Votes,
     /// The process ID of the backend that prepared it.
     pub pid: u32,
+    /// Its lock sessions, and the version of the shard map by which their nodes were chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locks: Option<(LockSessions, u64)>,
 }
 
 /// The error that a client receives for its COMMIT. The transaction was rolled back, unless the SQLSTATE is 08007.

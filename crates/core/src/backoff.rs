@@ -4,9 +4,9 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The longest wait after the first failure, in milliseconds; it doubles with every further one.
+    /// The maximum delay after the first failure, in milliseconds; it doubles with each further failure.
     pub first_ms: u64,
-    /// The longest wait of all, in milliseconds.
+    /// The upper limit of the delay, in milliseconds.
     pub limit_ms: u64,
 }
 
@@ -16,7 +16,7 @@ impl Default for Config {
     }
 }
 
-/// Counts failures and says how long to wait.
+/// Counts failures and computes the retry delay.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     config: Config,
@@ -24,31 +24,32 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Nothing has failed yet.
+    /// Creates a backoff with no recorded failures.
     pub fn new(config: Config) -> Self {
         Self { config, failures: 0 }
     }
 
-    /// An attempt has failed: the milliseconds to wait before the next one. `jitter` is any random number; it spreads
-    /// the waits over the upper half of what is due, so that many that failed together do not come back together.
+    /// Records a failure and returns the delay before the next attempt, in milliseconds. `jitter` is any random number;
+    /// it spreads the delays over the upper half of the range, so that callers that failed together do not retry
+    /// together.
     pub fn failed(&mut self, jitter: u32) -> u64 {
         let delay_ms = delay_ms(&self.config, self.failures, jitter);
         self.failures = self.failures.saturating_add(1);
         delay_ms
     }
 
-    /// An attempt has succeeded: the next failure waits as the first one did.
+    /// Records a success, which resets the delay.
     pub fn succeeded(&mut self) {
         self.failures = 0;
     }
 
-    /// How many attempts have failed in a row.
+    /// The number of consecutive failures.
     pub fn failures(&self) -> u32 {
         self.failures
     }
 }
 
-/// Milliseconds to wait after a failure that `before` failures preceded.
+/// The delay in milliseconds after a failure with `before` preceding failures.
 fn delay_ms(config: &Config, before: u32, jitter: u32) -> u64 {
     let doubled = config.first_ms.saturating_mul(1u64.checked_shl(before).unwrap_or(u64::MAX));
     let most = doubled.min(config.limit_ms);
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_up_to_the_limit_and_starts_over_after_a_success() {
+    fn delay_doubles_up_to_the_limit_and_resets_after_a_success() {
         let mut backoff = Backoff::new(Config { first_ms: 100, limit_ms: 1000 });
         let waits: Vec<u64> = (0..6).map(|_| backoff.failed(u32::MAX)).collect();
         assert_eq!(waits, [100, 200, 400, 800, 1000, 1000]);
@@ -73,7 +74,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn stays_within_half_and_whole_for_any_number_of_failures(
+        fn jitter_keeps_the_delay_between_half_and_all_of_its_maximum(
             first_ms: u64, limit_ms: u64, before: u32, jitter: u32,
         ) {
             let config = Config { first_ms, limit_ms };

@@ -5,7 +5,7 @@
 /// A column of a relation as its origin describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Column {
-    /// Its name; columns of two nodes are matched by it, never by position.
+    /// The column name. Columns are matched between nodes by name, never by position.
     pub name: String,
     /// Whether it is part of the replica identity.
     pub in_key: bool,
@@ -59,7 +59,7 @@ pub enum Value<'a> {
 /// A row: one value per column of its relation.
 pub type Tuple<'a> = Vec<Value<'a>>;
 
-/// How an UPDATE or DELETE names the row that was there before.
+/// How an UPDATE or DELETE identifies the old row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OldTuple<'a> {
     /// Only the key columns are set, the others are NULL (`K`).
@@ -69,7 +69,7 @@ pub enum OldTuple<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// What is told of the row before, and the row after; neither for a truncate.
+    /// The old row, as far as it was sent, and the new row; neither for a truncate.
     pub fn rows(&self) -> (Option<&OldTuple<'a>>, Option<&Tuple<'a>>) {
         match self {
             Self::Insert { new, .. } => (None, Some(new)),
@@ -79,7 +79,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// The relation whose rows change; that of a truncate is its first.
+    /// The relation whose rows change; for a truncate, the first relation.
     pub fn relation(&self) -> u32 {
         match self {
             Self::Insert { relation, .. }
@@ -116,7 +116,7 @@ pub enum Change<'a> {
         /// The old key or row.
         old: OldTuple<'a>,
     },
-    /// Tables were emptied together.
+    /// Tables were truncated together.
     Truncate {
         /// Their OIDs on the origin.
         relations: Vec<u32>,

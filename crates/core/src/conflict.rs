@@ -4,20 +4,20 @@
 
 use crate::version::RowVersion;
 
-/// Which of the two rows stays.
+/// Which of the two rows is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
     /// The remote change is applied.
     ApplyRemote,
-    /// The local row stays as it is.
+    /// The local row is kept.
     KeepLocal,
 }
 
 /// The later write wins: by commit time, then by origin, then by LSN.
 ///
-/// A local version that is not known (the row was written before commit timestamps were kept, or they were already
-/// vacuumed away) is older than everything. Two versions of one origin are no conflict at all: that origin's later
-/// transaction is the one being applied, whatever its clock did meanwhile.
+/// An unknown local version (the row predates commit timestamp tracking, or its timestamp has been vacuumed away) is
+/// older than any other. Two versions of one origin never conflict: the transaction being applied is that origin's
+/// later one, regardless of its clock.
 pub fn last_write_wins(local: Option<RowVersion>, remote: RowVersion) -> Resolution {
     match local {
         Some(local) if local.origin != remote.origin && local > remote => Resolution::KeepLocal,
@@ -25,33 +25,33 @@ pub fn last_write_wins(local: Option<RowVersion>, remote: RowVersion) -> Resolut
     }
 }
 
-/// What is known here of the row that a transaction writes.
+/// The local state of the row that a transaction writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
-    /// The version of the row that is here.
+    /// The version of the local row.
     pub present: Option<RowVersion>,
-    /// The latest delete of it that is remembered.
+    /// The latest retained delete of the row.
     pub deleted: Option<RowVersion>,
     /// The latest write of another row that claims one of the same unique values, if it is later than the incoming one.
     pub taken: Option<RowVersion>,
 }
 
-/// What becomes of an incoming insert or update.
+/// The outcome of an incoming insert or update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The row is written as it came.
+    /// The incoming row is written unchanged.
     Write,
-    /// The row stays as it is here, present or deleted.
+    /// The local state is kept, whether the row is present or deleted.
     Keep,
-    /// The write loses a unique value to another row: whatever older row is here goes, and the write is not made.
+    /// The write loses a unique value to another row: any older local row is deleted, and the write is discarded.
     GiveWay,
 }
 
-/// Decides upon an incoming insert or update of a row under last write wins.
+/// Resolves an incoming insert or update of a row under last write wins.
 ///
-/// The state of a row is that of the latest among all its writes and deletes, or nothing if that one is a delete or has
-/// lost a unique value to a later write of another row. That is a function of the set of writes and not of the order in
-/// which they arrive. Of two writes of one origin the one that arrives later is the later: they come in order.
+/// The latest of a row's writes and deletes determines its state. The row is absent if that is a delete, or has lost a
+/// unique value to a later write of another row. The result depends on the set of writes, not on their arrival order.
+/// The writes of one origin arrive in order, so the later arrival is the later write.
 pub fn decide(facts: Facts, incoming: RowVersion) -> Decision {
     let later = |other: RowVersion| other.origin != incoming.origin && other > incoming;
     if facts.present.is_some_and(later) || facts.deleted.is_some_and(|deleted| deleted > incoming) {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_never_conflicts_with_itself_nor_with_the_unknown() {
+    fn remote_write_wins_over_the_same_origin_and_over_an_unknown_version() {
         let later_but_earlier = last_write_wins(Some(version(99, 1, 5)), version(1, 1, 6));
         assert_eq!(later_but_earlier, Resolution::ApplyRemote);
         assert_eq!(last_write_wins(None, version(1, 1, 1)), Resolution::ApplyRemote);
@@ -94,7 +94,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn two_nodes_that_met_the_versions_in_opposite_order_agree(
+        fn resolution_does_not_depend_on_arrival_order(
             a in (0i64..4, 1u16..4, 0u64..4), b in (0i64..4, 1u16..4, 0u64..4),
         ) {
             let (a, b) = (version(a.0, a.1, a.2), version(b.0, b.1, b.2));

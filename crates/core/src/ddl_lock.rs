@@ -10,7 +10,7 @@ use crate::ids::{Epoch, NodeId};
 /// How long a renewal lasts.
 pub const LEASE_MS: u64 = 3000;
 
-/// How long gossip must report no majority. An agent that was suspended has heard nobody for a moment.
+/// How long gossip must report no majority. An agent that was suspended briefly considers all peers unreachable.
 const MINORITY_AFTER_MS: u64 = 500;
 /// How long a step that needs a majority may fail, whatever gossip reports.
 const STALLED_AFTER_MS: u64 = 15_000;
@@ -42,7 +42,7 @@ impl DdlLock {
     }
 }
 
-/// How far a node has come in obtaining the lock.
+/// A node's progress in acquiring the lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Progress {
     /// It does not want the lock, or waits for the holder's transactions.
@@ -50,7 +50,7 @@ pub enum Progress {
     Waiting,
     /// It waits for the responses of a majority.
     NeedsMajority {
-        /// When it started to.
+        /// When the wait started.
         since_ms: u64,
     },
     /// It has the grant, and applies earlier DDL.
@@ -64,21 +64,21 @@ pub enum Progress {
     },
 }
 
-/// What DDL on a node meets.
+/// How a node handles DDL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// It waits.
+    /// DDL waits.
     Closed,
-    /// It runs, and may commit under the same grant.
+    /// DDL runs, and may commit under the same grant.
     Open {
         /// The grant.
         epoch: Epoch,
-        /// When the server closes the gate by itself.
+        /// When the server closes the gate automatically.
         until_ms: u64,
     },
-    /// It waits for the local apply workers, so it must not block them.
+    /// DDL waits for the local apply workers, so it must not block them.
     CatchingUp,
-    /// It runs without the lock, or is refused.
+    /// DDL runs without the lock, or is refused.
     Unavailable,
 }
 
@@ -94,20 +94,20 @@ impl Gate {
     }
 }
 
-/// What decides a node's gate.
+/// The inputs that determine a node's gate.
 #[derive(Clone, Copy, Debug)]
 pub struct GateFacts {
     /// The node.
     pub node: NodeId,
-    /// The latest grant that it knows of.
+    /// The latest grant known to the node.
     pub lock: DdlLock,
-    /// The latest grant that it has given away.
+    /// The latest grant that the node has released.
     pub released: Epoch,
-    /// How far it has come.
+    /// The node's progress in acquiring the lock.
     pub progress: Progress,
-    /// Whether all agents know the lock.
+    /// Whether all agents support the lock.
     pub is_supported: bool,
-    /// Since when it has heard from no majority.
+    /// Since when no majority has been reachable.
     pub minority_since_ms: Option<u64>,
 }
 

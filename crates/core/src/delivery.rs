@@ -9,16 +9,16 @@ use crate::lsn::Lsn;
 use crate::time::Timestamp;
 use crate::version::VersionVector;
 
-/// What is known of a transaction before its changes are read.
+/// The metadata of a transaction, available before its changes are read.
 #[derive(Clone, Copy, Debug)]
 pub struct TransactionPoint<'a> {
-    /// Where it committed.
+    /// The node on which the transaction committed.
     pub origin: NodeId,
-    /// Its commit LSN there.
+    /// The commit LSN on the origin.
     pub commit_lsn: Lsn,
-    /// When it committed there.
+    /// The commit timestamp on the origin.
     pub commit_time: Timestamp,
-    /// What its origin had seen of the other nodes when it committed.
+    /// The transactions of other nodes that the origin had seen at commit.
     pub vector: &'a VersionVector,
 }
 
@@ -29,7 +29,7 @@ pub enum Delivery {
     Deliver,
     /// It depends on a transaction that has not been applied here.
     AwaitOrigin {
-        /// Where that one committed.
+        /// The origin of the missing transaction.
         origin: NodeId,
         /// The commit LSN that must have been applied.
         lsn: Lsn,
@@ -39,20 +39,20 @@ pub enum Delivery {
         /// Microseconds until the clock reaches it.
         us: i64,
     },
-    /// Its commit time is further ahead of the local clock than is allowed: one of the two clocks is wrong.
+    /// Its commit time is ahead of the local clock by more than the allowed skew: one of the two clocks is wrong.
     ClockSkew {
         /// Microseconds by which it is ahead.
         us: i64,
     },
-    /// It was applied before.
+    /// It has already been applied.
     AlreadyApplied,
 }
 
-/// Decides upon the next transaction of its origin at node `here`, which has applied `applied` and whose clock shows
-/// `now`. Commit times up to `clock_skew_max_us` microseconds ahead are waited for.
+/// Decides whether node `here`, with the positions `applied` and the clock `now`, can apply the next transaction of an
+/// origin. It waits for commit times up to `clock_skew_max_us` microseconds ahead.
 ///
-/// Two entries of the transaction's vector need no wait: the one of `here`, whose transactions are where they were
-/// made, and the one of its own origin, which the order of the stream satisfies.
+/// Two entries of the transaction's vector need no wait: that of `here`, which has its own transactions, and that of
+/// the transaction's origin, which stream order satisfies.
 pub fn decide(
     transaction: &TransactionPoint<'_>,
     here: NodeId,
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_for_what_the_origin_had_seen() {
+    fn delivery_waits_for_causal_dependencies() {
         let unmet = Delivery::AwaitOrigin { origin: node(3), lsn: Lsn(7) };
         assert_eq!(at(&[(3, 7)], &[], 1000), unmet);
         assert_eq!(at(&[(3, 7)], &[(3, 6)], 1000), unmet);
@@ -110,19 +110,19 @@ mod tests {
     }
 
     #[test]
-    fn own_entries_and_the_entries_of_the_origin_itself_need_no_wait() {
+    fn dependencies_on_the_local_node_and_the_origin_need_no_wait() {
         assert_eq!(at(&[(2, 99), (1, 49), (3, 0)], &[], 1000), Delivery::Deliver);
     }
 
     #[test]
-    fn nothing_is_applied_twice() {
+    fn an_applied_transaction_is_not_delivered_again() {
         assert_eq!(at(&[], &[(1, 49)], 1000), Delivery::Deliver);
         assert_eq!(at(&[(3, 7)], &[(1, 50)], 0), Delivery::AlreadyApplied);
         assert_eq!(at(&[], &[(1, 51)], 1000), Delivery::AlreadyApplied);
     }
 
     #[test]
-    fn waits_for_the_clock_within_the_allowed_skew() {
+    fn delivery_waits_for_the_clock_within_the_allowed_skew() {
         assert_eq!(at(&[], &[], 999), Delivery::AwaitClock { us: 1 });
         assert_eq!(at(&[], &[], 500), Delivery::AwaitClock { us: 500 });
         assert_eq!(at(&[], &[], 499), Delivery::ClockSkew { us: 501 });

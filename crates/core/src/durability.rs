@@ -15,33 +15,33 @@ use crate::lsn::Lsn;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
-    /// The own disk.
+    /// The local disk.
     #[default]
     Local,
     /// The disks of enough members.
     Quorum,
-    /// That readers on enough members see it; they have it on their disks too.
+    /// Visibility to readers on enough members, which also have the commit on disk.
     Applied,
 }
 
-/// What happens while too few members can be reached.
+/// The behavior while too few members are reachable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnLostQuorum {
     /// Commits wait until enough members are back.
     #[default]
     Block,
-    /// Commits wait for the own disk only until enough members are back and have caught up.
+    /// Commits wait only for the local disk until enough members are back and have caught up.
     Degrade,
 }
 
-/// How many members, the origin among them, must have a commit: the configured number, or a majority when that is 0.
+/// How many members, including the origin, must have a commit: the configured number, or a majority if that is 0.
 pub fn needed(members: usize, configured: usize) -> usize {
     if configured == 0 { members / 2 + 1 } else { configured }
 }
 
-/// Through which commit enough members have everything, given what each peer has acknowledged. `None` when the origin
-/// alone is enough: there is no limit then.
+/// The last commit up to which enough members have all transactions, given each peer's acknowledgment. `None` means no
+/// limit, because the origin alone is enough.
 pub fn reached(acknowledged: impl IntoIterator<Item = Lsn>, needed: usize) -> Option<Lsn> {
     let peers_needed = needed.saturating_sub(1);
     let nth = peers_needed.checked_sub(1)?;
@@ -61,12 +61,12 @@ pub fn is_outside_quorum<P: Ord>(
     ahead > 0 && ahead + 1 >= needed
 }
 
-/// A commit, or several that are answered for together.
+/// A commit, or several commits that are acknowledged together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Commit {
     commit_lsn: Lsn,
     end_lsn: Lsn,
-    /// When the first of them came, in milliseconds.
+    /// When the first of the commits was recorded, in milliseconds.
     at_ms: u64,
 }
 
@@ -80,13 +80,13 @@ pub struct PendingCommits {
 }
 
 impl PendingCommits {
-    /// Nothing waits. At most `entries_max` entries are kept (at least 2): beyond that, neighbours are answered for
-    /// together, which may only delay the answer to the earlier one.
+    /// Creates an empty queue of at most `entries_max` entries (at least 2). Beyond that, adjacent commits are
+    /// acknowledged together, which can only delay the earlier one.
     pub fn new(entries_max: usize) -> Self {
         Self { commits: VecDeque::new(), safe: Lsn::ZERO, entries_max: entries_max.max(2) }
     }
 
-    /// A commit was made; commits come in the order of their LSNs.
+    /// Records a commit. Commits must be recorded in LSN order.
     pub fn push(&mut self, commit_lsn: Lsn, end_lsn: Lsn, now_ms: u64) {
         if self.commits.len() >= self.entries_max {
             self.halve();
@@ -94,7 +94,8 @@ impl PendingCommits {
         self.commits.push_back(Commit { commit_lsn, end_lsn, at_ms: now_ms });
     }
 
-    /// Enough members have everything through `reached` (see [`reached`]). Answers whether anything became safe.
+    /// Records that enough members have all commits through `reached` (see [`reached`]). Returns whether any commit
+    /// became durable.
     pub fn acknowledge(&mut self, reached: Option<Lsn>) -> bool {
         let before = self.commits.len();
         while let Some(first) = self.commits.front() {
@@ -107,7 +108,7 @@ impl PendingCommits {
         self.commits.len() < before
     }
 
-    /// The position through which everything is safe, given what is on the own disk: all of that when nothing waits.
+    /// The durable position, given the local flush position. The two are equal if no commit is pending.
     pub fn position(&self, own: Lsn) -> Lsn {
         if self.commits.is_empty() { own } else { own.min(self.safe) }
     }
@@ -117,7 +118,7 @@ impl PendingCommits {
         self.commits.front().map(|oldest| now_ms.saturating_sub(oldest.at_ms))
     }
 
-    /// Every two neighbours become one, which is safe when the later one is.
+    /// Merges each pair of adjacent entries into one, which becomes durable with the later entry.
     fn halve(&mut self) {
         let old = std::mem::take(&mut self.commits);
         let mut old = old.into_iter();
@@ -128,26 +129,26 @@ impl PendingCommits {
     }
 }
 
-/// Whether enough members acknowledge.
+/// Whether enough members acknowledge commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Quorum {
-    /// They do, or nothing was asked of them for long enough to tell.
+    /// The quorum is met, or no commit has waited long enough to show otherwise.
     #[default]
     Met,
-    /// They do not, since then (milliseconds), and commits wait.
+    /// The quorum has been lost since this time (milliseconds), and commits wait.
     Lost(u64),
-    /// They do not, since then (milliseconds), and commits do not wait for them.
+    /// The quorum has been lost since this time (milliseconds), and commits do not wait for it.
     Degraded(u64),
 }
 
 /// The input of a [`QuorumMonitor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// How many members are there, the origin among them.
+    /// The number of connected members, including the origin.
     pub connected: usize,
-    /// How many are needed.
+    /// The number of members required.
     pub needed: usize,
-    /// How long the oldest commit has been waiting, if one is.
+    /// How long the oldest pending commit, if any, has been waiting.
     pub waiting_ms: Option<u64>,
 }
 
@@ -161,15 +162,15 @@ pub struct QuorumMonitor {
 }
 
 impl QuorumMonitor {
-    /// The quorum counts as lost when a commit has waited, or too few members were there, for `after_ms`.
+    /// The quorum counts as lost when a commit has waited, or too few members were connected, for `after_ms`.
     pub fn new(on_lost: OnLostQuorum, after_ms: u64) -> Self {
         Self { on_lost, after_ms, short_since_ms: None, state: Quorum::Met }
     }
 
-    /// Looks again; answers the new state when it has changed.
+    /// Reevaluates the quorum, and returns the new state if it has changed.
     ///
-    /// The quorum is met again when enough members are there and the oldest commit has waited for less than a quarter
-    /// of the limit: they have caught up.
+    /// The quorum is met again when enough members are connected and have caught up, meaning that the oldest commit has
+    /// waited for less than a quarter of the limit.
     pub fn step(&mut self, now_ms: u64, facts: Facts) -> Option<Quorum> {
         let short = facts.connected < facts.needed;
         self.short_since_ms = short.then(|| self.short_since_ms.unwrap_or(now_ms));
@@ -196,7 +197,7 @@ impl QuorumMonitor {
         changed.then_some(state)
     }
 
-    /// The state that [`QuorumMonitor::step`] answered last.
+    /// The state that [`QuorumMonitor::step`] last returned.
     pub fn state(&self) -> Quorum {
         self.state
     }
@@ -208,7 +209,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn only_peers_that_the_quorum_does_not_need_are_outside() {
+    fn a_peer_is_outside_the_quorum_only_if_the_quorum_does_not_need_it() {
         let outside = |peers: &[u64], needed| -> Vec<u64> {
             let is_outside = |own: &u64| is_outside_quorum(own, peers.iter().copied(), needed);
             peers.iter().copied().filter(is_outside).collect()
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_peer_that_is_needed_decides() {
+    fn the_slowest_required_peer_determines_the_quorum_position() {
         let acknowledged = [Lsn(5), Lsn(9), Lsn(7)];
         assert_eq!(reached(acknowledged, 1), None);
         assert_eq!(reached(acknowledged, 2), Some(Lsn(9)));
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_safe_up_to_its_end() {
+    fn acknowledging_a_commit_advances_the_durable_position_to_its_end() {
         let mut pending = PendingCommits::new(8);
         pending.push(Lsn(10), Lsn(15), 100);
         pending.push(Lsn(20), Lsn(25), 200);
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_lost_by_waiting_or_by_absence_and_found_by_catching_up() {
+    fn quorum_is_lost_after_the_timeout_and_regained_when_peers_catch_up() {
         let mut watch = QuorumMonitor::new(OnLostQuorum::Degrade, 1000);
         assert_eq!(watch.step(5000, facts(2, Some(999))), None);
         assert_eq!(watch.step(6000, facts(2, Some(1000))), Some(Quorum::Degraded(5000)));
@@ -274,9 +275,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is forgotten to save memory: nothing is called safe that too few members have.
+        /// This holds even when entries are merged to save memory.
         #[test]
-        fn nothing_is_safe_too_early(gaps in prop::collection::vec(2..9u64, 1..80), reached in 0..600u64) {
+        fn durability_requires_acknowledgment(gaps in prop::collection::vec(2..9u64, 1..80), reached in 0..600u64) {
             let mut pending = PendingCommits::new(4);
             let mut commits = Vec::new();
             let mut at = 0;

@@ -20,7 +20,7 @@ const BACKLOG_MAX_MS: u64 = 2_000;
 /// How long a stalled disk is awaited if the successor's disk has been slow too.
 const STALL_WAIT_MS: u64 = 30_000;
 
-/// When to act.
+/// The failover thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -49,61 +49,61 @@ impl Default for Config {
     }
 }
 
-/// What gossip believes of an agent.
+/// The state of an agent according to gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agent {
-    /// It answers.
+    /// The agent responds.
     Alive,
-    /// It does not answer this moment; it may refute.
+    /// The agent is not responding, but may still refute the suspicion.
     Suspect,
-    /// It did not refute in time, or it has left.
+    /// The agent did not refute the suspicion in time, or has left.
     Down,
 }
 
-/// What is known of one node.
+/// The known state of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Whether a majority of the members has heard from it lately.
+    /// Whether a majority of the members has recently received a heartbeat from the node.
     pub reachable: bool,
-    /// What gossip believes of its agent.
+    /// The state of its agent according to gossip.
     pub agent: Agent,
-    /// Whether its PostgreSQL server takes sessions, and its clock was not set back.
+    /// Whether its PostgreSQL server accepts sessions, and its clock was not set back.
     pub takes_writes: bool,
-    /// Whether its own agent has found its server or its disk to have failed.
+    /// Whether its own agent has detected a server or disk failure.
     pub has_failed: bool,
-    /// Whether a disk of it is nearly full.
+    /// Whether one of its disks is nearly full.
     pub short_of_space: bool,
     /// Its greatest replication lag in any database.
     pub lag_ms: u64,
     /// The sync times of its disks; `None` after an I/O error, or if the cluster may include older agents.
     pub disk: Option<SyncTimes>,
-    /// The instant, on the clock of [`Facts::now_ms`], since which the first three facts are as they are.
+    /// When any of the first three fields last changed, on the clock of [`Facts::now_ms`].
     pub since_ms: u64,
-    /// What it has applied, durably.
+    /// The positions that the node has durably applied.
     pub applied: VersionVector,
 }
 
-/// All that a decision is made from.
+/// The inputs of a failover decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// What the cluster has agreed on.
+    /// The cluster state.
     pub state: &'a ClusterState,
-    /// What is known of each node; of a node that is absent nothing is known, and it counts as down.
+    /// The state of each node. A node without an entry counts as down.
     pub nodes: &'a BTreeMap<NodeId, NodeFacts>,
-    /// When the primary changed last, in milliseconds on the clock of `now_ms`; `None` if that was before the clock.
+    /// When the primary last changed, in milliseconds on the clock of `now_ms`; `None` if before that clock started.
     pub changed_ms: Option<u64>,
-    /// The instant of the decision, in milliseconds on any clock that only goes forward.
+    /// The time of the decision, in milliseconds on any monotonic clock.
     pub now_ms: u64,
 }
 
 /// What to do about the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Leave it as it is.
+    /// Keep the current primary.
     Keep,
-    /// Propose this node as the new primary, in the epoch of the state that was looked at.
+    /// Propose this node as the new primary, in the epoch of the examined state.
     Appoint(NodeId),
-    /// A new primary is needed and no node could be it.
+    /// A new primary is needed, but no node is eligible.
     NobodyEligible,
 }
 
@@ -116,7 +116,7 @@ pub struct Rank {
     priority: Reverse<Option<u8>>,
 }
 
-/// Whether the primary stays, and if not, which ready node knows most of what only the survivors can tell.
+/// Decides whether the primary is kept and, if not, which ready node has the most transactions of unavailable origins.
 pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
     if facts.state.paused && facts.state.primary.is_some() {
         return Decision::Keep;
@@ -161,7 +161,7 @@ pub fn decide(facts: &Facts<'_>, config: &Config) -> Decision {
     if eligible.iter().any(is_wanted) {
         eligible.retain(is_wanted);
     } else if !must && !is_blocked {
-        // Nobody is better off.
+        // No other node is a better choice.
         return Decision::Keep;
     }
     let rank_of = |node: &NodeId| {
@@ -283,7 +283,7 @@ fn is_drained_or_corrupt(state: &ClusterState, node: NodeId) -> bool {
     state.maintenance.contains_key(&node) || state.suspects.is_corrupt(node)
 }
 
-/// Whether the primary serves, and another node had better.
+/// Whether the primary is working but should be replaced by a better node.
 fn should_give_way(facts: &Facts<'_>, config: &Config) -> bool {
     let cooling = facts
         .changed_ms
@@ -302,11 +302,11 @@ fn has_failed(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
     let cooling = facts.changed_ms.is_some_and(|changed| since(changed) < config.cooldown_ms);
     match (node.agent, node.reachable, node.takes_writes) {
         (Agent::Down, _, _) => true,
-        // A mere suspicion, while a majority hears the node and its server answers, is refuted or becomes `Down` soon.
+        // A suspicion of a node that a majority reaches and whose server responds is soon refuted or becomes `Down`.
         (Agent::Alive | Agent::Suspect, true, true) => false,
-        // Two witnesses that do not depend on each other: the failure detector and the reachability matrix.
+        // Two independent sources: the failure detector and the reachability matrix.
         (Agent::Suspect, false, _) if !cooling => true,
-        // Without a majority it has no lease: nobody could write until the cooldown is over.
+        // Without a majority the primary has no lease, so no client could write until the cooldown ends.
         (Agent::Alive | Agent::Suspect, false, _) => since(node.since_ms) >= config.unready_ms,
         (Agent::Alive | Agent::Suspect, true, false) => {
             !cooling && since(node.since_ms) >= config.unready_ms
@@ -314,9 +314,10 @@ fn has_failed(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
     }
 }
 
-/// The node that has applied most of the origins that cannot serve: what the serving ones have, all will get from
-/// themselves. The old primary's transactions count first; then whom a node covers; then the lowest number. (A node
-/// that covers another ranks at least as high in both, so nobody is preferred to a node that knows more.)
+/// The node that has applied the most from the unavailable origins; available origins can still send their own
+/// transactions. Nodes are ranked by the old primary's transactions, then by the nodes they cover, then by the lowest
+/// ID. (A node that covers another ranks at least as high by the first two criteria, so it is never passed over for
+/// it.)
 fn most_advanced(facts: &Facts<'_>, eligible: &[NodeId]) -> Option<NodeId> {
     let lost = |node: NodeId| -> VersionVector {
         let applied = facts.nodes.get(&node).map(|node| node.applied.clone()).unwrap_or_default();
@@ -424,7 +425,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_primary_without_a_majority_is_replaced_also_soon_after_a_change() {
+    fn a_primary_without_a_majority_is_replaced_during_the_cooldown() {
         let (state, mut nodes) = (cluster(Some(2)), all_well());
         let primary = nodes.get_mut(&node(2)).unwrap();
         (primary.reachable, primary.since_ms) = (false, 9_000);
@@ -433,7 +434,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_primary_that_serves_or_is_only_suspected_stays() {
+    fn a_healthy_or_merely_suspected_primary_is_kept() {
         let mut nodes = all_well();
         let state = cluster(Some(2));
         assert_eq!(at(9_000, &state, &nodes, None), Decision::Keep);
@@ -444,7 +445,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_unready_primary_gets_its_time_and_a_dead_one_does_not() {
+    fn an_unready_primary_has_a_grace_period_and_a_down_primary_does_not() {
         let mut nodes = all_well();
         let state = cluster(Some(1));
         nodes.get_mut(&node(1)).unwrap().takes_writes = false;
@@ -459,7 +460,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_primary_whose_disk_is_nearly_full_gives_way_to_one_with_room() {
+    fn a_primary_low_on_disk_space_is_replaced_by_a_node_with_space() {
         let state = cluster(Some(1));
         let mut nodes = all_well();
         for short in [1, 2] {
@@ -469,12 +470,12 @@ pub(crate) mod tests {
         assert_eq!(at(9_000, &state, &nodes, Some(8_000)), Decision::Keep);
         nodes.get_mut(&node(3)).unwrap().short_of_space = true;
         assert_eq!(at(9_000, &state, &nodes, None), Decision::Keep);
-        // Better one that is short than none.
+        // A primary that is low on space is better than no primary.
         assert_eq!(at(9_000, &cluster(None), &nodes, None), Decision::Appoint(node(1)));
     }
 
     #[test]
-    fn a_drained_node_is_the_last_resort_a_fenced_one_is_none_and_a_pause_keeps_all() {
+    fn failover_avoids_drained_nodes_excludes_fenced_nodes_and_can_be_paused() {
         let (mut state, mut nodes) = (cluster(Some(1)), all_well());
         nodes.get_mut(&node(1)).unwrap().has_failed = true;
         assert_eq!(at(1, &state, &nodes, Some(0)), Decision::Appoint(node(2)));
@@ -494,7 +495,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_most_advanced_survivor_follows() {
+    fn the_most_advanced_survivor_becomes_the_primary() {
         let state = cluster(Some(1));
         let mut nodes = all_well();
         nodes.insert(node(1), NodeFacts { agent: Agent::Down, ..well(&[]) });

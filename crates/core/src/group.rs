@@ -17,10 +17,10 @@ use crate::ids::NodeId;
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
 
-/// The most transactions that a group may ever have: so far back the writer of a row is looked for.
+/// The maximum number of transactions in a group, which is also how far back the writer of a row is searched for.
 pub const MAX: usize = 64;
 
-/// A group that is being gathered; by default there is none, which takes nothing.
+/// A group that is being collected. The default value means no group, and accepts no transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     transactions: usize,
@@ -28,13 +28,14 @@ pub struct Group {
 }
 
 impl Group {
-    /// The group of one transaction.
+    /// A group of one transaction.
     pub fn of(time: Timestamp) -> Self {
         Self { transactions: 1, last_time: time }
     }
 
-    /// Takes the next transaction of the origin, unless the group has `max` already or the transaction has an earlier
-    /// commit time than the last: PostgreSQL takes the time before it writes the record. Whether it was taken.
+    /// Adds the origin's next transaction and returns true, unless the group already has `max` transactions or the
+    /// commit time is earlier than the last one. That can occur because PostgreSQL reads the clock before it writes the
+    /// record.
     pub fn takes(&mut self, time: Timestamp, max: usize) -> bool {
         let has_room = (1..max.min(MAX)).contains(&self.transactions);
         let takes = has_room && time >= self.last_time;
@@ -45,28 +46,27 @@ impl Group {
     }
 }
 
-/// Some consecutive transactions of an origin.
+/// A range of consecutive transactions of an origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// They are behind this one.
+    /// The exclusive lower bound.
     pub after: Lsn,
-    /// The last of them.
+    /// The last transaction in the range.
     pub through: Lsn,
 }
 
 /// The transactions of an origin that include the writer of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterCandidates {
-    /// The last of them that wrote the row is its writer.
+    /// The writer is the last transaction in this span that wrote the row.
     pub span: Span,
-    /// Whether no group can reach further back. If not, what is before the span may be forgotten: everybody had seen
-    /// it.
+    /// Whether no group can extend further back. If false, earlier transactions may have been pruned as stable.
     pub is_whole: bool,
 }
 
 impl WriterCandidates {
-    /// Who wrote the row when none of the transactions did that are kept, of which `first_kept` is the position before
-    /// the first.
+    /// The writer to assume if no retained transaction wrote the row. `first_kept` is the position before the first
+    /// retained transaction.
     pub fn fallback_writer(&self, first_kept: Lsn) -> FallbackWriter {
         let is_kept = first_kept <= self.span.after && (self.is_whole || first_kept == Lsn::ZERO);
         if is_kept { FallbackWriter::OfTheStamp } else { FallbackWriter::Earlier }
@@ -76,9 +76,9 @@ impl WriterCandidates {
 /// The writer to assume for a row that none of the retained transactions wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FallbackWriter {
-    /// One before them: everybody has seen it.
+    /// An earlier transaction, which every node has seen.
     Earlier,
-    /// That of the stamp, which did it here only: what a trigger writes is not sent.
+    /// The stamp's transaction, which wrote the row only locally: writes by triggers are not replicated.
     OfTheStamp,
 }
 
@@ -92,8 +92,8 @@ impl History {
         Some(Span { after, through: positions().max()? })
     }
 
-    /// The transactions of `origin` among which is the writer of a row with this stamp. Nothing when it is that of the
-    /// stamp, or when none of this time is remembered: everybody has seen it.
+    /// The transactions of `origin` that include the writer of a row with this stamp. `None` if the writer is the
+    /// stamp's transaction, or if no commit with this timestamp is retained because every node has seen it.
     pub fn stamped(&self, origin: NodeId, stamp: Timestamp) -> Option<WriterCandidates> {
         let commits = self.commits_of(origin)?;
         let (last, _) = commits.between(stamp, stamp).rfind(|(_, commit)| !commit.alone)?;

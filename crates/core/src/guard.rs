@@ -18,12 +18,12 @@ const BACKDATED: Timestamp = Timestamp(86_400_000_000);
 pub struct CommitFingerprint {
     /// Its commit LSN at its origin.
     pub commit_lsn: Lsn,
-    /// When it committed there and its transaction id, where they are known.
+    /// Its commit timestamp and transaction ID at the origin, if known.
     pub content: Option<(Timestamp, u32)>,
 }
 
 impl CommitFingerprint {
-    /// Whether a transaction of the WAL with this commit LSN, time and id can be the marked one.
+    /// Whether a transaction in the WAL with this commit LSN, timestamp and ID matches the fingerprint.
     pub fn is(&self, commit_lsn: Lsn, time: Timestamp, xid: u32) -> bool {
         let matches = |(marked_time, marked_xid)| {
             marked_xid == xid && (marked_time == time || time == BACKDATED)
@@ -35,9 +35,9 @@ impl CommitFingerprint {
 /// A peer's response to the startup safety check of the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerReport {
-    /// It may go on: this is the last transaction of it that was received or applied there, if there was any.
+    /// The node may continue. Contains its last transaction, if any, that the peer has received or applied.
     Knows(Option<CommitFingerprint>),
-    /// The cluster knows the asking node as another one, with the reason.
+    /// The cluster has a different identity for the requesting node. Contains the reason.
     Refuses(String),
 }
 
@@ -52,48 +52,48 @@ pub struct LocalPositions {
     pub slot: Lsn,
 }
 
-/// What follows.
+/// The result of the check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// It may publish, once its WAL is seen to hold these transactions, which the peers received and its spool lost.
+    /// The node may publish once its WAL is verified to contain these transactions, which only its spool has lost.
     Publish(Vec<CommitFingerprint>),
-    /// Fewer than a majority have answered.
+    /// Fewer than a majority have responded.
     Wait {
-        /// How many more must.
+        /// How many more responses are needed.
         missing: usize,
     },
-    /// It must not publish.
+    /// The node must not publish.
     Refuse(Refusal),
 }
 
 /// Why a node must not publish.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// A peer has what the node lacks.
+    /// A peer has transactions that the node lacks.
     #[error(
         "cannot publish: node {peer} has this node's transactions up to {theirs}, but this node has them only up to \
          {ours}, so it was restored from an older copy. Nothing was changed. Reseed this node with `synapsedb node \
          reseed`"
     )]
     OlderCopy {
-        /// Who has more.
+        /// The peer that is ahead.
         peer: NodeId,
-        /// The last transaction there.
+        /// The last transaction on that peer.
         theirs: Lsn,
-        /// The end of what is here.
+        /// The local end position.
         ours: Lsn,
     },
-    /// A peer says that this is another node than the one it knows.
+    /// A peer reports that this node differs from the node that it knows.
     #[error("node {peer} rejected this node: {reason}")]
     ByPeer {
-        /// Who.
+        /// The refusing peer.
         peer: NodeId,
-        /// Why.
+        /// The peer's reason.
         reason: String,
     },
 }
 
-/// Decides upon what the peers have said. `members` counts all members, the asking node included.
+/// Evaluates the responses of the peers. `members` counts all members, including the requesting node.
 pub fn decide(
     own: LocalPositions,
     members: usize,
@@ -111,7 +111,7 @@ pub fn decide(
         if mark.commit_lsn <= own.spooled {
             continue;
         }
-        // A crash of the machine may have taken the end of the spool, never the WAL from which it was made.
+        // A host crash can lose the end of the spool, but never the WAL from which it was decoded.
         if mark.commit_lsn >= own.wal_end || mark.commit_lsn < own.slot {
             let (theirs, ours) = (mark.commit_lsn, own.wal_end.min(own.slot.max(own.spooled)));
             return Decision::Refuse(Refusal::OlderCopy { peer, theirs, ours });
@@ -146,7 +146,7 @@ mod tests {
         LocalPositions { spooled: Lsn(50), wal_end: Lsn(100), slot: Lsn(40) };
 
     #[test]
-    fn a_majority_must_answer() {
+    fn publishing_waits_for_responses_from_a_majority() {
         let answers = |numbers: &[u16]| -> BTreeMap<_, _> {
             numbers.iter().map(|number| (node(*number), knows(50))).collect()
         };
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn one_peer_with_more_than_the_wal_is_enough_to_refuse() {
+    fn one_peer_ahead_of_the_local_wal_prevents_publishing() {
         for theirs in [100, 101] {
             let answers = [(node(2), knows(50)), (node(3), knows(theirs))].into();
             assert!(matches!(
@@ -168,13 +168,13 @@ mod tests {
                 Decision::Refuse(Refusal::OlderCopy { peer, theirs: at, .. }) if peer == node(3) && at == Lsn(theirs)
             ));
         }
-        // Also before a majority has answered.
+        // This applies even before a majority has responded.
         let answers = [(node(3), knows(101))].into();
         assert!(matches!(decide(OWN, 5, &answers), Decision::Refuse(_)));
     }
 
     #[test]
-    fn what_only_the_spool_lost_must_be_met_in_the_wal() {
+    fn commits_lost_only_from_the_spool_must_be_found_in_the_wal() {
         let answers = [(node(2), knows(70)), (node(3), knows(60))].into();
         assert_eq!(decide(OWN, 3, &answers), Decision::Publish(vec![mark(70), mark(60)]));
         let own = LocalPositions { slot: Lsn(65), ..OWN };
@@ -182,13 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_knows_another_refuses() {
+    fn a_refusal_by_a_peer_prevents_publishing() {
         let answers = [(node(2), PeerReport::Refuses("another".to_owned()))].into();
         assert!(matches!(decide(OWN, 3, &answers), Decision::Refuse(Refusal::ByPeer { .. })));
     }
 
     #[test]
-    fn another_history_has_another_mark() {
+    fn fingerprints_distinguish_diverged_histories() {
         assert!(mark(70).is(Lsn(70), Timestamp(1), 7));
         assert!(!mark(70).is(Lsn(70), Timestamp(2), 7));
         assert!(!mark(70).is(Lsn(70), Timestamp(1), 8));

@@ -46,8 +46,8 @@ use crate::policy::Epochs;
 use crate::time::Timestamp;
 use crate::version::{RowVersion, VersionVector};
 
-/// The name of a row (table and primary key) or of a unique value (index and values): 128 bits, so that two names
-/// never meet by chance.
+/// Identifies a row (table and primary key) or a unique value (index and values). It has 128 bits, so that accidental
+/// collisions do not occur.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub u128);
 
@@ -60,7 +60,7 @@ pub struct Commit {
     pub time: Timestamp,
     /// Its transaction id at its origin.
     pub xid: u32,
-    /// Whether it was not applied in a group here (see [`crate::group`]): its rows alone carry its time.
+    /// Whether it was applied outside a group (see [`crate::group`]), so that only its own rows carry its timestamp.
     pub alone: bool,
 }
 
@@ -69,7 +69,7 @@ pub struct Commit {
 pub struct Writer<'a> {
     /// The version of every row that it writes.
     pub version: RowVersion,
-    /// What its origin had seen of the others when it committed.
+    /// The transactions of other nodes that its origin had seen at commit.
     pub vector: &'a VersionVector,
 }
 
@@ -88,30 +88,31 @@ impl Writer<'_> {
 /// Whether the last write of a row was visible to a transaction that is being applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visibility {
-    /// The transaction had seen it, or it is older than everything that is remembered.
+    /// The transaction had seen the write, or the write is older than the retained history.
     Covered,
-    /// Neither had seen the other; with the writer's commit LSN if it is known already.
+    /// Neither had seen the other. Contains the writer's commit LSN if it is already known.
     Concurrent(Option<Lsn>),
 }
 
 /// The part of a row that a write replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteScope {
-    /// All of it.
+    /// The entire row.
     Row,
-    /// The columns that it names; the others stay as somebody has left them.
+    /// The columns that the write names; the others keep their values.
     Part,
 }
 
-/// How far apart the commit times of two transactions may be whose commit records stand in the other order: the time is
-/// taken before the record is written. Measured: at most 121 µs; a process that is stopped in between takes longer.
+/// The maximum timestamp difference between two commits whose records are in the opposite order, which occurs because
+/// the clock is read before the record is written. Measured: at most 121 µs, unless the process is suspended in
+/// between.
 const INVERSION_US: i64 = 1_000_000;
 
-/// The same among commits of which the later record is not known yet: ten times what was measured.
+/// The same bound if the later record is not known yet: ten times the measured value.
 const UNTOLD_INVERSION_US: i64 = 1_000;
 
-/// Among how many commits from the first unseen one the earliest time is looked for: as many sessions may commit at the
-/// same instant. A row whose time is missed is still older than the transaction, which wins.
+/// How many commits, from the first unseen one, are searched for the earliest timestamp; this many sessions can commit
+/// simultaneously. A row whose timestamp is missed is still older than the transaction, which wins.
 const INVERSION_COMMITS: usize = 64;
 
 /// How many different vectors of an origin's unapplied transactions are kept. Later ones are merged into the last,
@@ -122,29 +123,31 @@ const GROWING_MAX: usize = 4096;
 #[derive(Clone, Debug, Default)]
 pub struct History {
     commits: BTreeMap<NodeId, Commits>,
-    /// What transactions of each origin had seen when the last of them that is applied here committed.
+    /// For each origin, the vector of its last transaction that is applied locally.
     seen: BTreeMap<NodeId, VersionVector>,
-    /// The same of those that are known and not applied yet, where it grew.
+    /// The vectors of known but unapplied transactions, recorded whenever they advance.
     growing: BTreeMap<NodeId, VecDeque<(Lsn, VersionVector)>>,
     /// The deletes, by row.
     tombstones: Index,
-    /// The unique values that writes took, by value.
+    /// The claims of unique values, by value.
     claims: Index,
-    /// All writes on rows of tables with a policy of their own.
+    /// All writes to tables with a non-default policy.
     writes: WriteStore,
-    /// The truncates of tables that a write may still come without.
+    /// The truncates that a future write may not have seen.
     truncates: BTreeMap<Digest, Vec<Truncate>>,
-    /// Rows that were inserted here by remote transactions which the decoding of the own WAL has not passed yet.
+    /// Rows inserted by remote transactions that decoding of the local WAL has not reached yet.
     arrivals: RemoteInserts,
     /// The last transaction that each running apply worker has started since its last rollback.
     started: VersionVector,
-    /// Changes of tables' policies that a write may still come without.
+    /// The last remote transaction of each origin that inserts into a table, until it is stable.
+    inserters: BTreeMap<(Digest, NodeId), Lsn>,
+    /// The policy changes that a future write may not have seen.
     policies: BTreeMap<Digest, Epochs>,
     /// For the copies that substitutes have published, the nodes on which their transactions ran.
     ran_on: BTreeMap<(NodeId, Lsn), NodeId>,
-    /// Up to where everything may be forgotten.
+    /// The positions up to which the history can be pruned.
     forgotten: VersionVector,
-    /// Up to where everything counts here, as far as it was told.
+    /// The positions up to which transactions have been reported as applied locally.
     applied: VersionVector,
     /// Per side of a foreign key, the last write of each origin that matters to the other side.
     touched: BTreeMap<Digest, VersionVector>,
@@ -152,7 +155,7 @@ pub struct History {
 }
 
 impl History {
-    /// An empty index that remembers at most `arrivals_max` rows whose arrival has not been decoded yet.
+    /// An empty index that tracks at most `arrivals_max` remotely inserted rows that decoding has not reached yet.
     pub fn new(arrivals_max: usize) -> Self {
         Self { arrivals: RemoteInserts::new(arrivals_max), ..Self::default() }
     }
@@ -162,7 +165,7 @@ impl History {
         Self { overflow: Some(overflow), ..self }
     }
 
-    /// Work on the stored part that is due. At most one merge may be in progress.
+    /// The next merge of stored entries that is due. At most one merge may be in progress.
     pub fn next_merge(&self) -> Option<Merge> {
         let overflow = self.overflow.as_ref()?;
         let merge =
@@ -170,19 +173,18 @@ impl History {
         merge.or_else(|| self.writes.next_merge(overflow))
     }
 
-    /// Takes the result of a merge into use.
+    /// Installs the result of a merge.
     pub fn finish_merge(&mut self, merged: &MergedRun) {
         self.tombstones.finish_merge(merged);
         self.claims.finish_merge(merged);
         self.writes.finish_merge(merged);
     }
 
-    /// A transaction of `origin` has committed, after all others that are known of it, having seen `vector`. It need
-    /// not be applied here yet.
+    /// Records the next commit of `origin`, which had seen `vector`. It need not be applied locally yet.
     pub fn committed(&mut self, origin: NodeId, commit: Commit, vector: &VersionVector) {
         let commits = self.commits.entry(origin).or_default();
         if commits.last().is_some_and(|last| last.lsn >= commit.lsn) {
-            // What was to be applied by itself, and was not, may come in a group the next time.
+            // A transaction that was to be applied individually, but was not, may be retried in a group.
             if !commit.alone
                 && let Some((index, Commit { alone: true, .. })) = commits.find(commit.lsn)
             {
@@ -215,12 +217,11 @@ impl History {
         }
     }
 
-    /// Up to which commit time the writers of rows here have been seen by a transaction of `origin` with this `vector`
-    /// and commit `time`, are of its own origin, or lose to it. A row whose writer is younger is looked at closely.
+    /// The commit time up to which the writers of local rows were seen by a transaction of `origin` with this `vector`
+    /// and commit `time`, have the same origin, or lose to it. A row with a later writer needs a detailed check.
     ///
-    /// A transaction that is not known here yet, and will be applied before this one, is older: it loses. If a write
-    /// leaves a part of the row as it is, what the older one wrote there would stay: with [`WriteScope::Part`] those
-    /// that lose do not count.
+    /// A transaction that is still unknown but will be applied before this one is older, and loses. A partial write
+    /// would preserve some of the older write's columns, so with [`WriteScope::Part`] losing writers do not count.
     pub fn bound(
         &self,
         here: NodeId,
@@ -239,7 +240,7 @@ impl History {
             let Some(last) = commits.last() else { continue };
             let seen = vector.get(node);
             let unseen = (last.lsn > seen).then(|| commits.count_through(seen));
-            // The times stand nearly in the order of the records.
+            // Commit timestamps are almost in WAL order.
             let earliest = unseen.and_then(|unseen| {
                 let first = commits.range(unseen..unseen + INVERSION_COMMITS);
                 let first = first.filter(|commit| !vector.included().contains(&(node, commit.lsn)));
@@ -248,9 +249,8 @@ impl History {
             if let Some(earliest) = earliest {
                 bound = bound.min(earliest.plus_us(-1));
             } else if node == here || replaces == WriteScope::Part {
-                // Local commits that are not decoded yet are younger than the last that are, and so are those of
-                // another node that are not known yet. One that came here from outside of the cluster may have any
-                // time.
+                // Undecoded local commits are later than the last decoded one, as are unknown commits of another node.
+                // A commit that was replicated from outside the cluster can have any timestamp.
                 let latest =
                     commits.range(commits.len().saturating_sub(INVERSION_COMMITS)..usize::MAX);
                 let latest = latest.map(|commit| commit.time).max().unwrap_or(last.time);
@@ -263,19 +263,19 @@ impl History {
         if knows_own { bound } else { Timestamp(i64::MIN) }
     }
 
-    /// An origin begins another life with a copy of another node's data: what the one that ended had seen says nothing
-    /// of what the next one writes upon. Everything of the life that ended is applied here.
+    /// Records that an origin starts a new incarnation from a copy of another node's data. The new incarnation may not
+    /// have seen what the old one had. All transactions of the old incarnation are applied locally.
     pub fn reborn(&mut self, origin: NodeId) {
         self.seen.remove(&origin);
         self.growing.remove(&origin);
     }
 
     /// Whether a transaction with this `vector` had seen the writer of a row: `writer` committed at `time`, with the
-    /// transaction id `xid` if it committed on this very server. A row that an earlier life of this node wrote, and
-    /// that came back with a copy, has no such id here.
+    /// transaction ID `xid` if it committed on this server. A row that an earlier incarnation of this node wrote, and
+    /// that returned with a reseed, has no such ID.
     ///
-    /// Two transactions of one origin in the same microsecond cannot be told apart by a row that was applied from
-    /// there; the earlier one is taken then, so that no false conflict is told.
+    /// A replicated row cannot distinguish two transactions of one origin in the same microsecond. The earlier one is
+    /// assumed, so that no false conflict is reported.
     pub fn seen(
         &self,
         here: NodeId,
@@ -288,7 +288,7 @@ impl History {
         let then = || commits.between(time, time).map(|(_, commit)| commit);
         let found = match xid {
             Some(xid) => {
-                // A row that was written behind a savepoint has an id of its own, which follows its transaction's.
+                // A row written after a savepoint has a subtransaction ID, which follows its transaction's ID.
                 let follows = |known: &Commit| xid.wrapping_sub(known.xid) < 1 << 31;
                 then().rfind(|known| known.xid == xid).or_else(|| then().rfind(follows))
             }
@@ -298,7 +298,7 @@ impl History {
         match found {
             Some(commit) if vector.includes(writer, commit.lsn) => Visibility::Covered,
             Some(commit) => Visibility::Concurrent(Some(commit.lsn)),
-            // What is not decoded yet was not sent to anybody.
+            // An undecoded transaction has not been sent to any peer.
             None if own
                 && commits.last().is_some_and(|last| time.us_since(last.time) > -INVERSION_US) =>
             {
@@ -308,28 +308,28 @@ impl History {
         }
     }
 
-    /// The commit of `origin` with this LSN, if it is remembered.
+    /// The commit of `origin` with this LSN, if it is retained.
     pub fn commit(&self, origin: NodeId, lsn: Lsn) -> Option<Commit> {
         self.commits.get(&origin)?.find(lsn).map(|(_, commit)| commit)
     }
 
-    /// The first remembered commit of `origin` at this time.
+    /// The first retained commit of `origin` with this timestamp.
     pub fn commit_at(&self, origin: NodeId, time: Timestamp) -> Option<Commit> {
         self.commits.get(&origin)?.between(time, time).next().map(|(_, commit)| commit)
     }
 
-    /// The remembered commit of `origin` at this time, unless there are several.
+    /// The retained commit of `origin` with this timestamp, unless there are several.
     pub fn only_commit_at(&self, origin: NodeId, time: Timestamp) -> Option<Commit> {
         let mut commits = self.commits.get(&origin)?.between(time, time);
         commits.next().filter(|_| commits.next().is_none()).map(|(_, commit)| commit)
     }
 
-    /// The commits of `origin` that are remembered, in the order of the WAL.
+    /// The retained commits of `origin`, in WAL order.
     pub(crate) fn commits_of(&self, origin: NodeId) -> Option<&Commits> {
         self.commits.get(&origin)
     }
 
-    /// One side of a foreign key was written: a child that refers to somebody, or a parent that goes.
+    /// Records a write to one side of a foreign key: a child that references a parent, or the removal of a parent.
     pub fn touch(&mut self, side: Digest, version: RowVersion) {
         self.touched.entry(side).or_default().advance(version.origin, version.lsn);
     }
@@ -343,62 +343,61 @@ impl History {
         last.iter().filter(unseen).collect()
     }
 
-    /// A row was deleted, or its primary key changed, or it lost a unique value. Answers whether an older version of it
-    /// may have been inserted here after that, unseen: then the row must be looked at.
+    /// Records that a row was deleted, changed its primary key, or lost a unique value. Returns whether an older,
+    /// concurrent version may have been inserted locally afterward, in which case the row must be checked.
     pub fn deleted(&mut self, row: Digest, version: RowVersion) -> bool {
         self.tombstones.insert(Record::new(row, row, version), self.overflow.as_ref());
         self.arrivals.may_have_older(row, version)
     }
 
-    /// The transactions that have brought older versions of a row here behind a delete of this `version`, or may have:
-    /// of each origin the last. They may still be on their way.
+    /// For each origin, the last transaction that may have inserted an older version of a row after a delete with this
+    /// `version`. These transactions may still be in progress.
     pub fn arrivals_before(&mut self, row: Digest, version: RowVersion) -> VersionVector {
         self.arrivals.older(row, version)
     }
 
-    /// The latest delete of a row that is remembered.
+    /// The latest retained delete of a row.
     pub fn tombstone(&self, row: Digest) -> Option<RowVersion> {
         let mut latest = None;
         self.tombstones.each(row, |record| latest = latest.max(Some(record.version())));
         latest
     }
 
-    /// Whether no delete and no claim is remembered: then nothing needs to be looked up.
+    /// Whether no deletes or claims are retained, so that no lookup is needed.
     pub fn is_quiet(&self) -> bool {
         self.tombstones.is_empty() && self.claims.is_empty() && self.truncates.is_empty()
     }
 
-    /// A remote transaction inserts a row here.
+    /// Records that a remote transaction inserts a row.
     pub fn arrived(&mut self, row: Digest, version: RowVersion) {
         self.arrivals.push(row, version);
     }
 
-    /// Whether a remote transaction may have inserted the row here since what has been decoded of the own WAL.
+    /// Whether a remote transaction may have inserted the row after the decoded position of the local WAL.
     pub fn may_have_arrived(&mut self, row: Digest) -> bool {
         self.arrivals.may_have(row)
     }
 
-    /// The own WAL has been decoded up to where the transaction `through` of `origin` was applied.
+    /// Records that the local WAL has been decoded up to the apply of the transaction `through` of `origin`.
     pub fn decoded(&mut self, origin: NodeId, through: Lsn) {
         self.arrivals.decoded(origin, through);
     }
 
-    /// Whether a delete of the row is remembered that the writer had not seen.
+    /// Whether the row has a retained delete that the writer had not seen.
     pub fn is_deleted_unseen(&self, row: Digest, writer: &Writer<'_>) -> bool {
         self.tombstones.any_unseen(row, writer, |_| true)
             && self.tombstone(row).is_some_and(|tombstone| !writer.has_seen(&tombstone))
     }
 
-    /// A write takes a unique value for a row. Answers whether a write of another row claims it too, which this one had
-    /// not seen: then the row must be looked at.
+    /// Records that a write claims a unique value for a row. Returns whether an unseen write of another row also claims
+    /// the value, in which case the row must be checked.
     pub fn claim(&mut self, value: Digest, row: Digest, writer: &Writer<'_>) -> bool {
         let beats = self.claims.any_unseen(value, writer, |claim| claim.row != row);
         self.claims.insert(Record::new(value, row, writer.version), self.overflow.as_ref());
         beats
     }
 
-    /// The transactions that claim a unique value for another row and that `writer` had not seen: of each origin the
-    /// last.
+    /// For each origin, the last transaction that claims a unique value for another row and that `writer` had not seen.
     pub fn claims_unseen(&self, value: Digest, row: Digest, writer: &Writer<'_>) -> VersionVector {
         let mut last = VersionVector::new();
         self.claims.any_unseen(value, writer, |claim| {
@@ -410,8 +409,8 @@ impl History {
         last
     }
 
-    /// The latest write of another row than `row` that claims a unique value and is later than `version`: it takes the
-    /// value from `row`, wherever its own row is now.
+    /// The latest write that claims a unique value for a row other than `row` and is later than `version`. It takes the
+    /// value from `row`, regardless of the current state of its own row.
     pub fn taken_by(&self, value: Digest, row: Digest, version: RowVersion) -> Option<RowVersion> {
         let mut latest = None;
         self.claims.each(value, |claim| {
@@ -420,7 +419,7 @@ impl History {
         latest.filter(|claim| *claim > version)
     }
 
-    /// Whether a transaction had seen everything that is known.
+    /// Whether a transaction had seen all known transactions.
     pub fn has_seen_all(&self, writer: &Writer<'_>) -> bool {
         self.commits.iter().all(|(&origin, commits)| {
             let last = commits.last().map_or(Lsn::ZERO, |last| last.lsn);
@@ -428,7 +427,7 @@ impl History {
         })
     }
 
-    /// After the index was built from the spools: what lost a unique value to a later write is as good as deleted.
+    /// Marks rows that lost a unique value to a later write as deleted, after the index was built from the spools.
     pub fn bury_losers(&mut self) {
         let Self { claims, tombstones, overflow, .. } = self;
         let mut records = claims.records().peekable();
@@ -454,7 +453,7 @@ impl History {
         }
     }
 
-    /// How many commits, deletes, claims, writes and arrivals are remembered. Takes no longer when they are many.
+    /// The number of retained commits, deletes, claims, writes and arrivals. The cost does not grow with the number.
     pub fn len(&self) -> usize {
         let commits: usize = self.commits.values().map(Commits::len).sum();
         commits
@@ -464,7 +463,7 @@ impl History {
             + self.arrivals.len()
     }
 
-    /// Whether nothing at all is remembered.
+    /// Whether the history is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -521,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_writer_was_not_told_of_the_other_side_is_known() {
+    fn untold_returns_the_writes_that_a_writer_had_not_seen() {
         let mut history = History::new(10);
         history.touch(ROW, version(1, 5, 50));
         history.touch(ROW, version(3, 9, 60));
@@ -537,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_is_seen_concurrent_or_forgotten() {
+    fn visibility_distinguishes_covered_from_concurrent_writes() {
         let mut history = History::new(10);
         history.committed(node(1), commit(5, 50_000_000), &vector(&[]));
         history.committed(node(3), commit(9, 70), &vector(&[]));
@@ -564,9 +563,9 @@ mod tests {
         assert_eq!(seen(&[(1, 5)], 1, 50_000_001, 0), Visibility::Covered, "an earlier life");
     }
 
-    /// What node 2 and a copy of it decide upon an update of node 1 that both have not applied yet.
+    /// Node 2 and a copy of it resolve an update of node 1 that neither has applied yet.
     #[test]
-    fn a_copy_decides_alike_only_with_what_its_source_remembers() {
+    fn a_copied_node_needs_the_history_of_its_source_to_resolve_conflicts_identically() {
         let (old, value) = (vector(&[]), Digest(11));
         let late = Writer { version: version(1, 9, 40), vector: &old };
         let remember = |history: &mut History| {
@@ -583,7 +582,7 @@ mod tests {
             (History::new(10), History::new(10), History::new(10));
         remember(&mut source);
         remember(&mut copy);
-        // It knows only what came after its copy.
+        // This node knows only the commits after its copy was taken.
         forgetful.committed(node(2), commit(6, 60), &old);
         assert_eq!(decides(&copy), decides(&source));
         assert_eq!(decides(&source), (true, Some(version(2, 5, 50))));
@@ -591,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn another_life_has_seen_nothing_until_it_says_so() {
+    fn a_new_incarnation_resets_stability_until_its_first_commit() {
         let mut history = History::new(10);
         history.deleted(ROW, version(1, 5, 50));
         history.committed(node(1), commit(5, 50), &vector(&[]));
@@ -600,7 +599,7 @@ mod tests {
         let stable =
             |history: &mut History| history.stable(node(1), &applied, [node(2)].into_iter());
         assert_eq!(stable(&mut history).get(node(1)), Lsn(5));
-        // The copy from which the next life begins may be older than what the last one had seen.
+        // The copy from which the new incarnation starts may lack transactions that the old one had seen.
         history.reborn(node(2));
         assert_eq!(stable(&mut history).get(node(1)), Lsn(0));
         history.committed(node(2), commit(12, 90), &vector(&[(1, 5)]));
@@ -611,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_that_is_no_member_any_more_is_forgotten_too() {
+    fn the_history_of_a_removed_origin_is_pruned() {
         let mut history = History::new(10);
         history.committed(node(1), commit(5, 70), &vector(&[]));
         history.committed(node(3), commit(7, 50), &vector(&[]));
@@ -638,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_after_others_have_come_is_not_forgotten_with_what_was_written_alone() {
+    fn pruning_on_a_single_node_does_not_affect_later_writes() {
         let mut history = History::new(10);
         history.committed(node(1), commit(5, 50), &vector(&[]));
         let stable = history.stable(node(1), &vector(&[]), std::iter::empty());
@@ -646,14 +645,14 @@ mod tests {
         history.forget(&stable, usize::MAX);
         history.committed(node(1), commit(6, 60), &vector(&[]));
         history.deleted(ROW, version(1, 6, 60));
-        // While a change waits in quarantine, only what was forgotten before is.
+        // While a change is quarantined, the pruning position does not advance.
         let forgotten = history.forgotten().clone();
         history.forget(&forgotten, usize::MAX);
         assert!(history.tombstone(ROW).is_some() && history.remembers(node(1), Lsn(6)));
     }
 
     #[test]
-    fn a_delete_is_remembered_until_nobody_can_have_missed_it() {
+    fn a_tombstone_is_retained_until_it_is_stable() {
         let mut history = History::new(10);
         assert!(!history.deleted(ROW, version(1, 5, 50)));
         let unaware = vector(&[]);
@@ -667,7 +666,7 @@ mod tests {
         assert_eq!(stable.get(node(1)), Lsn(0));
         history.forget(&stable, usize::MAX);
         assert!(history.is_deleted_unseen(ROW, &late));
-        // Now it is applied: whatever node 2 sends from here on has seen the delete.
+        // Once it is applied, all later transactions of node 2 have seen the delete.
         let stable = history.stable(node(1), &vector(&[(2, 9), (3, 3)]), members.into_iter());
         assert_eq!(stable.get(node(1)), Lsn(5));
         history.forget(&stable, usize::MAX);
@@ -675,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_a_value_is_remembered_as_long_as_what_loses_it() {
+    fn a_winning_claim_is_retained_as_long_as_the_losing_claim() {
         let mut history = History::new(10);
         let unaware = vector(&[]);
         for (origin, lsn, time, row) in [(1, 5, 50, ROW), (2, 6, 60, OTHER)] {
@@ -692,7 +691,7 @@ mod tests {
     }
 
     #[test]
-    fn an_insert_that_arrived_before_an_older_looking_delete_was_decoded_is_told() {
+    fn decoding_a_delete_detects_older_inserts_that_were_already_applied() {
         let mut history = History::new(1);
         history.arrived(ROW, version(2, 4, 40));
         assert!(history.deleted(ROW, version(1, 5, 50)), "the row that arrived is older");
@@ -704,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_meets_the_claims_of_other_rows_only() {
+    fn a_claim_conflicts_only_with_claims_of_other_rows() {
         let mut history = History::new(10);
         let (unaware, aware) = (vector(&[]), vector(&[(1, 5)]));
         let first = Writer { version: version(1, 5, 50), vector: &unaware };

@@ -5,8 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A node of the cluster: one agent and the PostgreSQL server beside it. An ID (1 to [`NodeId::MAX`]) is never
-/// reused.
+/// A node of the cluster: one agent and its local PostgreSQL server. An ID (1 to [`NodeId::MAX`]) is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct NodeId(u16);
@@ -67,14 +66,14 @@ impl From<NodeId> for u16 {
     }
 }
 
-/// The life of a node's data: it changes when the node is restored or re-seeded, and it is part of slot and origin
-/// names, so that positions of one life are never mistaken for those of another.
+/// A generation of a node's data. It changes when the node is restored or reseeded, and is part of slot and origin
+/// names, so that positions of different incarnations are never confused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(pub u32);
 
 impl Incarnation {
-    /// The first life of a node.
+    /// The first incarnation of a node.
     pub const FIRST: Self = Self(1);
 }
 

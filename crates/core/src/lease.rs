@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use crate::ids::{Epoch, NodeId};
 use crate::state::{ClusterState, Level};
 
-/// Clocks may differ in their rate by one part in so many.
+/// Clock rates may differ by one part in this many.
 const DRIFT: u64 = 50;
 
 /// The most that a lease is extended. A restarted agent must assume that it has granted this much.
@@ -31,17 +31,17 @@ pub fn needs_majority(state: &ClusterState, writes_without_majority: bool) -> bo
     state.active_nodes().count() > 2 && !writes_without_majority
 }
 
-/// What a node has promised.
+/// The promises that a node has made.
 #[derive(Clone, Debug, Default)]
 pub struct Promises {
-    /// Nothing more is promised for an earlier one.
+    /// No further promises are made for earlier epochs.
     epoch: Epoch,
-    /// Until when each node may let writes pass on this one's word.
+    /// For each node, until when this node has permitted it to forward writes.
     until_ms: BTreeMap<NodeId, u64>,
 }
 
 impl Promises {
-    /// Promises a node that writes of this epoch may pass until then; false if the epoch is closed.
+    /// Permits a node to forward writes of this epoch until the given time. Returns false if the epoch is closed.
     #[must_use]
     pub fn make(&mut self, epoch: Epoch, node: NodeId, until_ms: u64) -> bool {
         if epoch < self.epoch {
@@ -58,7 +58,7 @@ impl Promises {
         self.epoch = self.epoch.max(epoch);
     }
 
-    /// For how long each promise still holds.
+    /// The remaining duration of each promise.
     pub fn left_ms(&self, now_ms: u64) -> BTreeMap<NodeId, u64> {
         let open = self.until_ms.iter().filter(|(_, until_ms)| **until_ms > now_ms);
         open.map(|(node, until_ms)| (*node, until_ms - now_ms)).collect()
@@ -68,11 +68,11 @@ impl Promises {
 /// A member's consent to a renewal.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant {
-    /// When the primary asked.
+    /// When the primary sent the request.
     pub asked_ms: u64,
-    /// What the member's own clock showed when it answered.
+    /// The member's own clock when it responded.
     pub its_clock_ms: u64,
-    /// When the primary had the answer.
+    /// When the primary received the response.
     pub answered_ms: u64,
 }
 
@@ -87,12 +87,12 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Nobody has granted it yet.
+    /// A lease that no member has granted yet.
     pub fn new(primary: NodeId, voters: Vec<NodeId>, length_ms: u64) -> Self {
         Self { primary, voters, length_ms: length_ms - length_ms / DRIFT, grants: BTreeMap::new() }
     }
 
-    /// Another member has granted it.
+    /// Records a grant by another member.
     pub fn granted(&mut self, by: NodeId, grant: Grant) {
         self.granted_with_extension(by, grant, 0);
     }
@@ -102,7 +102,7 @@ impl Lease {
         self.grants.insert(by, (grant, extension_ms - extension_ms / DRIFT));
     }
 
-    /// When it ends; 0 if no majority has ever granted it.
+    /// When the lease expires; 0 if no majority has ever granted it.
     pub fn until_ms(&self, now_ms: u64) -> u64 {
         let longest_ms =
             self.grants.values().map(|(_, extension_ms)| *extension_ms).max().unwrap_or(0);
@@ -117,7 +117,7 @@ impl Lease {
         asked.get(self.voters.len() / 2).map_or(0, |asked_ms| asked_ms + self.length_ms)
     }
 
-    /// The same on a member's clock, rather too early. A duration would not do: the message may be read late.
+    /// A lower bound of the expiry time on a member's clock. A duration would be unsafe: the message may be read late.
     pub fn until_at_ms(&self, member: NodeId, now_ms: u64) -> u64 {
         self.grants.get(&member).map_or(0, |(grant, _)| {
             let left_ms = self.until_ms(now_ms).saturating_sub(grant.answered_ms);
@@ -132,14 +132,14 @@ impl Lease {
 pub struct TakeoverReports(BTreeMap<NodeId, BTreeMap<NodeId, u64>>);
 
 impl TakeoverReports {
-    /// A node lets no earlier write pass any more, and has these promises left.
+    /// Records that a node no longer forwards writes of earlier epochs, and has these outstanding promises.
     pub fn closed(&mut self, by: NodeId, left_ms: &BTreeMap<NodeId, u64>, now_ms: u64) {
         let until =
             left_ms.iter().map(|(node, left_ms)| (*node, now_ms + left_ms + left_ms / DRIFT));
         self.0.insert(by, until.collect());
     }
 
-    /// From when on no router lets a write of an earlier epoch pass; unknown until a majority has closed them.
+    /// The time from which no router forwards writes of earlier epochs; unknown until a majority has closed them.
     pub fn free_at_ms(&self, voters: &[NodeId]) -> Option<u64> {
         let closed = voters.iter().filter(|node| self.0.contains_key(node)).count();
         let to_silent = self.0.values().flatten().filter(|(node, _)| !self.0.contains_key(node));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     /// Node 1 of five renews three times, reaching the nodes of a bit set each time; then `closing` close its epoch.
-    /// Answers until when a router that has not closed it lets writes pass, and when the next primary begins.
+    /// Returns until when a router that has not closed it forwards writes, and when the next primary starts.
     fn history(reached: [u16; 3], closing: u16, way_ms: u64) -> (u64, Option<u64>) {
         let of = |set: u16| (1..=5).filter(move |number| set >> (number - 1) & 1 == 1);
         let voters = [1, 2, 3, 4, 5].map(node);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_primary_begins_when_no_router_serves_the_last_one() {
+    fn a_new_primary_starts_only_after_all_permits_for_the_old_primary_end() {
         let mut had_to_wait = 0;
         for sets in 0..1 << 12 {
             for (closing, way_ms) in (0..32).flat_map(|closing| [(closing, 1), (closing, 60)]) {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_waited_for_who_answers_or_was_promised_nothing() {
+    fn failover_does_not_wait_for_responsive_members_or_members_without_a_permit() {
         assert_eq!(history([15; 3], 0b11111, 1), (0, Some(0)));
         assert_eq!(history([7; 3], 0b01111, 1), (0, Some(0)));
     }

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lasting_difference_counts() {
+    fn only_a_persistent_difference_is_reported() {
         assert_eq!(verdict(|_| []), Some(Verdict::Equal));
         assert_eq!(verdict(|round| [(round, 7)]), Some(Verdict::Equal));
         assert_eq!(verdict(|round| [(0, i64::from(round < 5))]), Some(Verdict::Equal));

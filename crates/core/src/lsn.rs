@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A log sequence number: a byte position in the WAL of one server. Positions of different servers do not compare.
+/// A log sequence number: a byte position in the WAL of one server. LSNs of different servers are not comparable.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// PostgreSQL's `InvalidXLogRecPtr`: before everything.
+    /// PostgreSQL's `InvalidXLogRecPtr`, which precedes every position.
     pub const ZERO: Self = Self(0);
 
     /// Bytes from `earlier` to this position; zero when `earlier` is not earlier.
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prints_as_postgresql_does() {
+    fn lsn_is_formatted_as_in_postgresql() {
         assert_eq!(Lsn(0x16B3748).to_string(), "0/16B3748");
         assert_eq!(Lsn(0x1_0000_0000).to_string(), "1/0");
     }
 
     #[test]
-    fn refuses_what_postgresql_refuses() {
+    fn invalid_lsns_are_rejected_as_in_postgresql() {
         for text in ["", "0", "/", "0/", "x/1", "0/+1", "123456789/0", "0/0/0"] {
             assert_eq!(text.parse::<Lsn>(), Err(InvalidLsn(text.to_owned())));
         }

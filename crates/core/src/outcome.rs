@@ -15,23 +15,23 @@ use serde::{Deserialize, Serialize};
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
 
-/// The number of a transaction, unique over all routers and their lives.
+/// The ID of a transaction, unique across all routers and their restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Id(u128);
 
 impl Id {
-    /// Bits of the count of one life's transactions.
+    /// The width in bits of the transaction counter of one router run.
     const COUNT_BITS: u32 = 48;
 
-    /// The transaction with this count of a life of a router, which drew `life` at random when it began.
+    /// The ID of the transaction with this count. `life` is a random number that the router generates at startup.
     pub fn new(node: NodeId, life: u64, count: u64) -> Self {
         let count = count & ((1 << Self::COUNT_BITS) - 1);
         let life = u128::from(life) << Self::COUNT_BITS;
         Self(u128::from(node.get()) << 112 | life | u128::from(count))
     }
 
-    /// As it is written: 32 hexadecimal digits.
+    /// The text form: 32 hexadecimal digits.
     pub fn digits(self) -> [u8; 32] {
         let (mut digits, mut rest) = ([0; 32], self.0);
         for digit in digits.iter_mut().rev() {
@@ -81,14 +81,14 @@ impl From<Id> for String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CommitDurability {
-    /// At most for the disk of its node.
+    /// At most the local disk.
     Local,
-    /// For other members.
+    /// Other members.
     Members,
 }
 
 impl CommitDurability {
-    /// Of the transaction's `synchronous_commit`.
+    /// Derives the value from the transaction's `synchronous_commit`.
     pub fn of(synchronous_commit: &str) -> Self {
         match synchronous_commit {
             "off" | "local" => Self::Local,
@@ -110,30 +110,30 @@ pub struct ObservedCommit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CommitStatus {
-    /// It took effect.
+    /// The transaction committed.
     Committed(ObservedCommit),
-    /// It did not, and never will.
+    /// The transaction did not commit, and never will.
     Aborted,
-    /// Nobody can tell now.
+    /// The outcome cannot be determined yet.
     Unknown,
 }
 
 /// The facts that the agent of the transaction's node has established, in the order of the fields.
 #[derive(Clone, Copy, Debug)]
 pub struct OriginFacts {
-    /// The server has no session of that number.
+    /// The session no longer exists on the server.
     pub session_gone: bool,
-    /// Where the WAL ended after that.
+    /// The end of the WAL after that.
     pub wal_end: Lsn,
-    /// Up to where the WAL had been read after that.
+    /// The position up to which the WAL had been read after that.
     pub read: Lsn,
-    /// What the index said after that.
+    /// The result of the index lookup after that.
     pub seen: Option<ObservedCommit>,
-    /// Whether the index had forgotten nothing that the transaction could have been, and had read all of it.
+    /// Whether the index covers the whole period in which the transaction could have committed, with no evictions.
     pub index_covers: bool,
 }
 
-/// What the agent of the transaction's node may answer.
+/// The status that the agent of the transaction's node may report.
 pub fn at_origin(facts: &OriginFacts) -> CommitStatus {
     match facts.seen {
         Some(seen) => CommitStatus::Committed(seen),
@@ -144,35 +144,35 @@ pub fn at_origin(facts: &OriginFacts) -> CommitStatus {
     }
 }
 
-/// The transactions that were seen committed lately.
+/// The recently observed commits.
 #[derive(Debug)]
 pub struct Index {
     seen: BTreeMap<Id, ObservedCommit>,
-    /// In the order in which they were seen, with the instants.
+    /// In order of observation, with the time of each.
     order: VecDeque<(u64, Id)>,
     count_max: usize,
     keep_ms: u64,
-    /// What was committed at or before this instant may have been seen and be forgotten.
+    /// Commits at or before this time may have been evicted.
     horizon_ms: u64,
 }
 
 impl Index {
-    /// An index that knows nothing of what was before `now_ms`; it keeps at most so many, each at least so long if it
-    /// can. Instants are of any clock that only goes forward.
+    /// An index that covers nothing before `now_ms`. It keeps a limited number of entries, each for at least the given
+    /// time if there is room. Times can come from any monotonic clock.
     pub fn new(count_max: usize, keep_ms: u64, now_ms: u64) -> Self {
         let (seen, order) = (BTreeMap::new(), VecDeque::new());
         Self { seen, order, count_max, keep_ms, horizon_ms: now_ms }
     }
 
-    /// All that was committed after this instant, and before the index began, has been noted.
+    /// Declares that all commits between this time and the creation of the index have been recorded.
     pub fn filled_from(&mut self, since_ms: u64) {
-        // What was forgotten meanwhile stays forgotten: then there were more than can be kept.
+        // Entries evicted in the meantime remain uncovered: there were more than the index can hold.
         if self.order.len() < self.count_max {
             self.horizon_ms = self.horizon_ms.min(since_ms);
         }
     }
 
-    /// The marker of a transaction that has committed was seen.
+    /// Records the marker of a committed transaction.
     pub fn note(&mut self, id: Id, seen: ObservedCommit, now_ms: u64) {
         if self.seen.insert(id, seen).is_none() {
             self.order.push_back((now_ms, id));
@@ -193,17 +193,17 @@ impl Index {
         self.seen.get(&id).copied()
     }
 
-    /// Whether every transaction that was begun to be committed after this instant and was seen is known.
+    /// Whether the index retains every observed transaction whose commit started after this time.
     pub fn covers(&self, since_ms: u64) -> bool {
         since_ms > self.horizon_ms
     }
 
-    /// How many are known.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// Whether none is known.
+    /// Whether the index is empty.
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }

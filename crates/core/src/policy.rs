@@ -32,28 +32,28 @@ pub use epochs::{Change, Epochs, PolicyDecision};
 use crate::ids::NodeId;
 use crate::version::{RowVersion, VersionVector};
 
-/// What settles concurrent writes on the rows of a table.
+/// The rule that resolves concurrent writes to the rows of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Policy {
-    /// The latest write stays.
+    /// The latest write wins.
     #[default]
     LastWriteWins,
-    /// The earliest of the heads stays.
+    /// The earliest head wins.
     FirstWriteWins,
-    /// Heads of this node go before all others; then the latest stays.
+    /// Heads from this node take precedence; otherwise the latest head wins.
     OriginWins(NodeId),
     /// Every column has its own latest write. Needs REPLICA IDENTITY FULL, to know what an update changed.
     MergeColumns,
-    /// A function of the user's, by its name, makes one row of two.
+    /// The named user-defined function merges two rows into one.
     Function(String),
 }
 
-/// What settles concurrent writes on a table, and which of its columns add up instead.
+/// The conflict policy of a table, and the columns whose updates are added up instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TablePolicy {
-    /// What settles whole rows or columns.
+    /// The policy for entire rows or columns.
     pub policy: Policy,
     /// Names of columns in which every update counts. Only with [`Policy::LastWriteWins`]; needs REPLICA IDENTITY FULL.
     pub delta: BTreeSet<String>,
@@ -70,7 +70,7 @@ pub struct InvalidPolicy(pub String);
 /// What a write did to its row. A change of the primary key is a delete of the old row and an insert of the new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Effect {
-    /// The row was made: every column counts as changed.
+    /// The row was inserted: every column counts as changed.
     Insert,
     /// The row was changed.
     Update,
@@ -78,48 +78,48 @@ pub enum Effect {
     Delete,
 }
 
-/// A write on one row, as far as policies look at it. What one transaction does to one row is one write.
+/// A write to one row, as input for a policy. All changes of one row by one transaction count as one write.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
-    /// Who wrote and when.
+    /// The writer and its commit time.
     pub version: RowVersion,
     /// The node on which the transaction ran. That is the origin of `version`, unless a substitute has published it.
     pub ran_on: NodeId,
     /// What the writer had seen of the other nodes.
     pub seen: &'a VersionVector,
-    /// What was done.
+    /// The kind of write.
     pub effect: Effect,
-    /// The columns that an update changed, or all columns for an insert, by any numbering that is the same for all
-    /// writes. Columns of one unique index belong together ([`with_groups`]). Only [`Policy::MergeColumns`] looks.
+    /// The columns that an update changed, or all columns for an insert, in any numbering that all writes share.
+    /// Columns of one unique index belong together ([`with_groups`]). Only [`Policy::MergeColumns`] uses this.
     pub changed: &'a BTreeSet<u16>,
 }
 
-/// What a row is by all writes on it. A row that is taken from a delete, or from a write that lost a unique value to a
-/// later one or was truncated, is absent.
+/// The row that results from all its writes. The row is absent if it comes from a delete, or from a write that was
+/// truncated or lost a unique value to a later write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// As this write left it.
+    /// The row of this write.
     As(RowVersion),
-    /// As the latest write left it, but some columns as others did.
+    /// The row of the latest write, with some columns from other writes.
     Merged {
         /// The latest write.
         latest: RowVersion,
-        /// Who wrote the columns that it had not seen.
+        /// The writers of the columns whose changes the latest write had not seen.
         columns: BTreeMap<u16, RowVersion>,
     },
-    /// As the latest write left it, and new − old of others added to its delta columns.
+    /// The row of the latest write, with new − old of other updates added to its delta columns.
     Added {
         /// The latest write.
         latest: RowVersion,
         /// The updates that it had not seen, earliest first.
         updates: Vec<RowVersion>,
     },
-    /// The user's function over the rows of these writes in this order. That of a delete is NULL.
+    /// The user's function applied to the rows of these writes, in this order. The row of a delete is NULL.
     Folded(Vec<RowVersion>),
 }
 
 impl Outcome {
-    /// The write that decides whether the row is there; of a function's none does.
+    /// The write that determines whether the row exists; none under a function policy.
     pub fn decider(&self) -> Option<RowVersion> {
         match self {
             Self::As(version) => Some(*version),
@@ -144,8 +144,8 @@ impl Write<'_> {
     }
 }
 
-/// Columns that a write changed, with all columns of every unique index that has one of them: taken from two writes,
-/// the columns of one index would be a value that nobody has claimed.
+/// The columns that a write changed, plus all columns of every unique index that contains one of them. Combining the
+/// columns of one index from two writes would produce a value that no write has claimed.
 pub fn with_groups(changed: &BTreeSet<u16>, unique_indexes: &[BTreeSet<u16>]) -> BTreeSet<u16> {
     let mut whole = changed.clone();
     loop {
@@ -171,10 +171,10 @@ pub fn heads<'w, 'a>(writes: &'w [Write<'a>]) -> Vec<&'w Write<'a>> {
     heads
 }
 
-/// What a row is when exactly these writes on it are known; nothing without any. With `sums`, the table has delta
+/// The resulting row if exactly these writes are known; `None` if there are none. `sums` means that the table has delta
 /// columns.
 ///
-/// Writes may be forgotten as [`forgettable`] says: then what comes out does not change.
+/// Pruning writes as [`forgettable`] allows does not change the result.
 pub fn settle(policy: &Policy, sums: bool, writes: &[Write<'_>]) -> Option<Outcome> {
     let latest = writes.iter().max_by_key(|write| write.version)?;
     let as_latest = Outcome::As(latest.version);
@@ -201,12 +201,12 @@ pub fn settle(policy: &Policy, sums: bool, writes: &[Write<'_>]) -> Option<Outco
     })
 }
 
-/// How many of the earliest of these writes on a row may be forgotten, which stand in the order of their versions: what
-/// comes out of the rest does not change, whatever is still to come.
+/// How many of the earliest writes to a row, given in version order, can be pruned without changing the result,
+/// regardless of future writes.
 ///
-/// A write is stable when every transaction that is still to come here has seen it. That is not enough: a remembered
-/// one may not have, and would seem to be alone. So the earlier ones go when every write has seen them that may be the
-/// latest one from now on, or else all together.
+/// A write is stable when every future transaction has seen it. That is not enough: a retained write may not have seen
+/// it, and would then appear to have no conflict. Earlier writes are therefore pruned once every write that can still
+/// be the latest has seen them, or else all together.
 pub fn forgettable(
     writes: &[Write<'_>],
     is_stable: impl Fn(RowVersion) -> bool,
@@ -242,7 +242,7 @@ fn merge(latest: &Write<'_>, writes: &[Write<'_>]) -> Outcome {
             *changer = write.version.max(*changer);
         }
     }
-    // What the latest write had seen is in its row.
+    // The row of the latest write already reflects the writes that it had seen.
     columns.retain(|_, changer| !latest.covers(*changer));
     match columns.is_empty() {
         true => Outcome::As(latest.version),
@@ -321,7 +321,7 @@ impl FromStr for TablePolicy {
     }
 }
 
-/// The column names of a list: as they are, or in double quotes, in which a double quote is written twice.
+/// The column names of a list: bare, or in double quotes with embedded double quotes doubled.
 fn columns(list: &str) -> Option<BTreeSet<String>> {
     let mut columns = BTreeSet::new();
     let mut rest = list.trim();

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use crate::history::Digest;
 use crate::version::{RowVersion, VersionVector};
 
-/// The last writers of rows of one table, as far as somebody may not have seen them.
+/// The last writers of the rows of one table, if some node may not have seen them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writers(BTreeMap<Digest, RowVersion>);
 
 impl Writers {
-    /// An origin wrote a row. To be called in the order of its commits, with those of no other origin.
+    /// Records a write to a row. Must be called in commit order, and for one origin only.
     pub fn wrote(&mut self, row: Digest, version: RowVersion) {
         self.0.insert(row, version);
     }
@@ -33,20 +33,19 @@ impl Writers {
         self.0.is_empty()
     }
 
-    /// Who wrote the row last; `None` for a writer whom everybody has seen.
+    /// The last writer of the row; `None` if every node has seen that writer.
     pub fn of(&self, row: Digest) -> Option<RowVersion> {
         self.0.get(&row).copied()
     }
 }
 
-/// The rewrites whose rows may still meet a write that had not seen what they hide, each with what had been applied
-/// here at most when it was committed.
+/// The rewrites that hide writes with which a future write can still conflict, each with an upper bound of the
+/// positions applied locally at its commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rewrites(BTreeMap<i64, VersionVector>);
 
 impl Rewrites {
-    /// A rewrite is there, and at most `applied` had been applied before it, itself included. What is known of it
-    /// already stays.
+    /// Records a rewrite. At most `applied` had been applied up to and including it. An existing entry is kept.
     pub fn noticed(&mut self, rewrite: i64, applied: &VersionVector) {
         self.0.entry(rewrite).or_insert_with(|| applied.clone());
     }
@@ -56,8 +55,8 @@ impl Rewrites {
         self.0.contains_key(&rewrite)
     }
 
-    /// Forgets the rewrites of which every transaction that may still be applied here has seen all that they hide, and
-    /// answers which they were: `stable` is what all those transactions have seen.
+    /// Removes and returns the rewrites whose hidden writes are covered by `stable`, the positions that every future
+    /// transaction has seen.
     pub fn settled(&mut self, stable: &VersionVector) -> Vec<i64> {
         let open = self.0.iter().filter(|(_, applied)| stable.covers(applied));
         let settled: Vec<i64> = open.map(|(rewrite, _)| *rewrite).collect();
@@ -106,10 +105,10 @@ mod tests {
         RowVersion { commit_time: Timestamp(time as i64), origin: node(origin), lsn: Lsn(lsn) }
     }
 
-    /// One row of a node: who wrote it as the server tells it, what is remembered, and what was applied.
+    /// One row on a node: its writer according to the server, the retained writers, and the applied positions.
     #[derive(Clone, Debug, Default)]
     struct Replica {
-        /// What the row is, by the version that wrote it, and whom the server tells as its writer.
+        /// The version that really wrote the row, and the writer that the server reports.
         row: Option<(RowVersion, RowVersion)>,
         deleted: Option<RowVersion>,
         rewriters: Vec<RowVersion>,
@@ -181,7 +180,7 @@ mod tests {
         pasts
     }
 
-    /// Delivers in every causal order; answers how many orders there were, or how one ended that is wrong.
+    /// Delivers in every causal order. Returns the number of orders, or the final state of an incorrect one.
     fn deliver(
         history: &[Transaction],
         replica: &Replica,
@@ -209,7 +208,7 @@ mod tests {
         Ok(if orders == 0 { 1 } else { orders })
     }
 
-    /// All histories of a row that is there and `size` more transactions, in every causal order.
+    /// Checks all histories of an existing row with `size` more transactions, in every causal order.
     fn check(size: usize, knows_rewrites: bool) -> Result<(usize, usize), String> {
         let first =
             Transaction { kind: Kind::Put, version: version(0, 1, 1), seen: VersionVector::new() };
@@ -241,18 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_what_its_last_write_made_of_it_whenever_it_was_rewritten() {
+    fn a_table_rewrite_at_any_point_preserves_the_last_write() {
         let (histories, orders) = check(3, true).unwrap();
         assert!(histories > 5_000 && orders > 20_000, "{histories} histories, {orders} orders");
     }
 
     #[test]
-    fn who_believes_the_server_loses_writes() {
+    fn trusting_server_row_versions_after_a_rewrite_loses_writes() {
         assert!(check(2, false).is_err());
     }
 
     #[test]
-    fn the_last_write_of_each_origin_counts_and_of_those_the_latest() {
+    fn the_writer_is_the_latest_of_the_last_writes_of_all_origins() {
         let (mut one, mut two) = (Writers::default(), Writers::default());
         one.wrote(ROW, version(9, 1, 1));
         one.wrote(ROW, version(5, 1, 2));
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_is_settled_when_everybody_has_seen_what_it_hides() {
+    fn a_rewrite_is_settled_once_all_nodes_have_seen_the_preceding_writes() {
         let vector = |one, two| [(node(1), Lsn(one)), (node(2), Lsn(two))].into_iter().collect();
         let mut rewrites = Rewrites::default();
         rewrites.noticed(1, &vector(5, 3));

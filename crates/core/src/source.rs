@@ -8,23 +8,23 @@ use crate::lsn::Lsn;
 /// A node from which transactions can be received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Candidate {
-    /// It may be alive, as far as is known.
+    /// Whether the node may be alive.
     pub alive: bool,
-    /// It was heard directly of late, and receiving from it has not just failed.
+    /// Whether the node was recently reachable directly, and receiving from it has not just failed.
     pub reached: bool,
     /// The last transaction of the origin that it has, applied or not.
     pub received: Lsn,
 }
 
-/// The best source of `origin` for a node that has received `own` so far. The origin while it is reached; else who
-/// has most of what is missing here; else the origin again, which may come back.
+/// The best source of `origin` for a node that has received `own` so far: the origin while it is reachable; otherwise
+/// the peer with the most missing transactions; otherwise the origin, which may recover.
 pub fn choose(origin: NodeId, own: Lsn, candidates: &BTreeMap<NodeId, Candidate>) -> NodeId {
     let of_origin = candidates.get(&origin).copied().unwrap_or_default();
     if of_origin.alive && of_origin.reached {
         return origin;
     }
     let others = || candidates.iter().filter(|(node, other)| **node != origin && other.alive);
-    // Of equals the lowest number: all that ask end at the same node, and it does not flap.
+    // Ties go to the lowest ID, so that all nodes choose the same source and the choice does not flap.
     let most = |(a_node, a): &(&NodeId, &Candidate), (b_node, b): &(&NodeId, &Candidate)| {
         (a.received, b_node).cmp(&(b.received, a_node))
     };
@@ -40,7 +40,7 @@ pub fn choose(origin: NodeId, own: Lsn, candidates: &BTreeMap<NodeId, Candidate>
     best.map_or(origin, |(node, _)| *node)
 }
 
-/// Whether a node that receives from `source` and has `own` should turn to the best source instead.
+/// Whether a node that receives from `source` and has `own` should switch to the best source.
 pub fn should_leave(
     source: NodeId,
     origin: NodeId,
@@ -78,12 +78,12 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_while_it_is_reached() {
+    fn a_reachable_origin_is_the_preferred_source() {
         assert_eq!(chosen(5, &[(1, true, true, 0), (2, true, true, 90)]), 1);
     }
 
     #[test]
-    fn a_survivor_with_more_when_it_is_not() {
+    fn the_most_advanced_peer_replaces_an_unreachable_origin() {
         for of_origin in [(1, false, false, 0), (1, true, false, 0)] {
             assert_eq!(chosen(5, &[of_origin, (2, true, true, 90), (4, true, true, 91)]), 4);
             assert_eq!(chosen(5, &[of_origin, (2, true, true, 90), (4, true, true, 90)]), 2);
@@ -93,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_more() {
-        // It lives: try again. It is dead: stay with whoever may get more.
+    fn without_a_peer_ahead_a_live_origin_is_preferred_to_a_live_peer() {
+        // Retry a live origin. If it is dead, stay with a peer that may receive more.
         assert_eq!(chosen(90, &[(1, true, false, 0), (2, true, true, 90)]), 1);
         assert_eq!(chosen(90, &[(1, false, false, 0), (2, true, true, 90)]), 2);
         assert_eq!(chosen(90, &[(1, false, false, 0), (2, true, false, 90)]), 2);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_left_for_the_origin_or_for_more() {
+    fn the_source_changes_only_to_the_origin_or_to_a_peer_with_more_data() {
         let leaves = |source: u16, own: u64, of: &[(u16, bool, bool, u64)]| {
             should_leave(node(source), node(1), Lsn(own), &candidates(of)).map(NodeId::get)
         };

@@ -30,14 +30,14 @@ use crate::zone::Labels;
 /// encodings count the entries in one byte.
 const ORIGINS_MAX: usize = 255;
 
-/// What an agent can do with others: which services it answers, and which commands it knows.
+/// The protocol level of an agent: the services and commands that it supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Level(pub u16);
 
 impl Level {
-    /// That of the first release, and the oldest that this version works with.
+    /// The level of the first release, and the oldest that this version supports.
     pub const FIRST: Self = Self(1);
-    /// The primary has a lease; failover is paused; nodes are drained, fenced, and get another major version.
+    /// Adds the primary's lease, pausing failover, draining, fencing and major version upgrades.
     pub const LEASES: Self = Self(2);
     /// Failover is atomic: terms are recorded, and endpoint transactions are stamped with them. Raft records
     /// the decisions on global transactions.
@@ -46,7 +46,7 @@ impl Level {
     pub const GAPS: Self = Self(4);
     /// Raft records the suspect nodes, and automatic repair copies only the rows that are known to be missing.
     pub const CONTAINMENT: Self = Self(5);
-    /// That of this version.
+    /// The level of this version.
     pub const OWN: Self = Self::CONTAINMENT;
 }
 
@@ -56,18 +56,18 @@ impl Default for Level {
     }
 }
 
-/// Why the endpoints do not lead to an active member. It goes on replicating and voting.
+/// Why the endpoints do not route to an active member. The member continues to replicate and vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Maintenance {
     /// It gets new transactions only if no other node can take them.
     Drained,
-    /// It gets none, whatever happens to the others, and those that it has are ended.
+    /// It gets no transactions, regardless of the other nodes, and its running transactions are terminated.
     Fenced,
 }
 
 impl Maintenance {
-    /// The word for it.
+    /// The name of the mode.
     pub fn word(self) -> &'static str {
         match self {
             Self::Drained => "drained",
@@ -76,19 +76,19 @@ impl Maintenance {
     }
 }
 
-/// Everything the cluster agrees on. Equal commands in equal order make equal states on every node.
+/// The agreed state of the cluster. The same commands in the same order produce the same state on every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
-    /// Every node that ever registered; a removed one stays, so that its number is never given away again.
+    /// Every node that ever registered. Removed nodes are kept, so that their IDs are never reused.
     pub members: BTreeMap<NodeId, Member>,
-    /// The node to which the write endpoint leads.
+    /// The node to which the write endpoint routes.
     pub primary: Option<NodeId>,
     /// Grows by one with every change of `primary`, and with every loss of a shard owner.
     pub epoch: Epoch,
-    /// What all members can do at the least.
+    /// The protocol level that all members support.
     #[serde(default)]
     pub level: Level,
-    /// Whether a primary that fails stays the primary.
+    /// Whether automatic failover is paused.
     #[serde(default)]
     pub paused: bool,
     /// The members that an operator has taken out of service.
@@ -132,12 +132,12 @@ pub struct ClusterState {
     pub labels: BTreeMap<NodeId, Labels>,
 }
 
-/// A node as it registered last.
+/// A node as of its latest registration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The identity of its data; another one under the same number is another node.
+    /// The identity of its data. A different UUID with the same ID is a different node.
     pub uuid: String,
-    /// The life of its data.
+    /// The incarnation of its data.
     pub incarnation: Incarnation,
     /// Whether it belongs to the cluster.
     pub status: MemberStatus,
@@ -161,20 +161,20 @@ impl Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberStatus {
-    /// Its data is being copied: the others keep for it what they have, and it serves nobody yet.
+    /// Its data is being copied. The other nodes retain transactions for it, and it serves no clients yet.
     Joining,
-    /// It takes part.
+    /// It is a full member.
     Active,
-    /// It is about to be removed: what it has committed is received to the end, and it serves nobody any more.
+    /// It is about to be removed. Its remaining transactions are received, and it no longer serves clients.
     Leaving,
-    /// It was removed for good.
+    /// It was removed permanently.
     Removed,
 }
 
 /// Where a member listens, each as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// Agent to agent: TCP with mutual TLS, and gossip datagrams under the same number.
+    /// Agent to agent: TCP with mutual TLS, and gossip datagrams on the same port number.
     pub peers: String,
     /// The PostgreSQL server.
     pub postgres: String,
@@ -183,7 +183,7 @@ pub struct Addresses {
 }
 
 impl ClusterState {
-    /// Changes the state as `command` says, or refuses and changes nothing.
+    /// Applies `command`, or refuses it and changes nothing.
     pub fn apply(&mut self, command: &Command) -> Outcome {
         let outcome = self.execute(command);
         if outcome == Ok(Outcome::Applied) {
@@ -308,7 +308,7 @@ impl ClusterState {
         self.present().find(|(_, member)| member.is_unfinished_join()).map(|(node, _)| node)
     }
 
-    /// The member with this number if it is active.
+    /// The member with this ID if it is active.
     pub fn active(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node).filter(|member| member.status == MemberStatus::Active)
     }
@@ -322,13 +322,13 @@ impl ClusterState {
             .map(|(&node, member)| (node, member))
     }
 
-    /// The numbers of the active members, in order.
+    /// The IDs of the active members, in order.
     pub fn active_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         let active = |member: &Member| member.status == MemberStatus::Active;
         self.members.iter().filter(move |(_, member)| active(member)).map(|(&node, _)| node)
     }
 
-    /// Whether the endpoints must not lead to a node, whatever happens.
+    /// Whether the endpoints must never route to a node.
     pub fn is_fenced(&self, node: NodeId) -> bool {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
@@ -433,14 +433,14 @@ impl ClusterState {
             new.status = MemberStatus::Leaving;
         }
         if new.incarnation == known.incarnation {
-            // An agent may register before its server answers: what is not known then stays as it was.
+            // An agent can register before its server responds; unknown fields then keep their previous values.
             if new.system_identifier.is_empty() {
                 new.system_identifier.clone_from(&known.system_identifier);
             }
             if new.postgres_version == 0 {
                 new.postgres_version = known.postgres_version;
             }
-            // pg_upgrade keeps the data under another identifier. An older agent would decide otherwise.
+            // pg_upgrade changes the system identifier. An older agent would decide differently.
             let is_upgraded = self.level >= Level::LEASES
                 && new.postgres_version / 10_000 > known.postgres_version / 10_000;
             if !known.system_identifier.is_empty()
@@ -528,7 +528,7 @@ impl ClusterState {
     }
 
     fn set_primary(&mut self, node: NodeId, expected: Epoch) -> Result<Outcome, Refusal> {
-        // Staleness comes first: whoever decided upon an old epoch did not know what is being judged here.
+        // Check staleness first: a proposer with an old epoch did not know the state that is validated here.
         if expected != self.epoch {
             return Err(Refusal::StaleEpoch { expected, current: self.epoch });
         }

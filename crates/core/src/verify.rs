@@ -11,21 +11,21 @@ use serde::{Deserialize, Serialize};
 use crate::database::DatabaseId;
 use crate::ids::NodeId;
 
-/// How many rows a range has, and the sum of their hashes.
+/// The row count of a range, and the sum of its row hashes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// Rows in the range.
     pub rows: u64,
-    /// The sum of the rows' hashes, in decimals.
+    /// The sum of the rows' hashes, in decimal.
     pub sum: String,
 }
 
-/// What is to be done with a range.
+/// The next step for a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeVerdict {
     /// All nodes hold the same rows.
     Equal,
-    /// They differ, and there are too many rows to list: compare parts of it.
+    /// The nodes differ, and there are too many rows to list: compare subranges.
     Split,
     /// They differ in few rows: compare row by row.
     List,
@@ -49,7 +49,7 @@ pub fn judge_range(digests: &BTreeMap<NodeId, Digest>, listed_max: u64) -> Range
 pub struct RowState {
     /// The hash of its values: the same on every node that holds the same row.
     pub content: String,
-    /// Which of its versions it is, on that node: another one after every write.
+    /// The row's version on that node, which changes with every write.
     pub version: String,
 }
 
@@ -59,22 +59,22 @@ pub type RowSample = BTreeMap<NodeId, Option<RowState>>;
 /// How many times a differing row is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecheckLimits {
-    /// How many looks after the first must show the very same.
+    /// How many checks after the first must have an identical result.
     pub confirmations: usize,
-    /// After how many looks a row that keeps changing is left alone.
+    /// After how many checks a row that keeps changing is skipped.
     pub looks_max: usize,
 }
 
-/// What is known of a row after some looks.
+/// The verdict on a row after one or more checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowVerdict {
-    /// All nodes hold the same.
+    /// All nodes hold the same row.
     Equal,
     /// Check again, after all nodes have applied what the others have committed until now.
     Again,
-    /// The nodes differ, and nothing that could change that is on its way.
+    /// The nodes differ, and no change that could resolve the difference is in flight.
     Different,
-    /// It changed at every look: it is being written all the time.
+    /// The row changed at every check, because it is being written continuously.
     InFlight,
 }
 
@@ -82,8 +82,8 @@ fn content(look: &RowSample, node: NodeId) -> Option<&str> {
     look.get(&node)?.as_ref().map(|row| row.content.as_str())
 }
 
-/// Judges a row by the looks at it. Between two of them every node has applied everything that any of them had
-/// committed at the former.
+/// Evaluates the checks of a row. Between two checks, every node has applied everything that any node had committed at
+/// the earlier check.
 pub fn judge_row(looks: &[RowSample], limits: RecheckLimits) -> RowVerdict {
     let Some(last) = looks.last() else { return RowVerdict::Again };
     let mut contents = last.keys().map(|node| content(last, *node));
@@ -98,7 +98,7 @@ pub fn judge_row(looks: &[RowSample], limits: RecheckLimits) -> RowVerdict {
     if looks.len() < limits.looks_max.max(2) {
         return RowVerdict::Again;
     }
-    // A node whose row stands still while another's moves on, and never meets it, does not receive those writes.
+    // A node whose row never changes and never matches another node's changing row is not receiving those writes.
     let stands = |node: &NodeId| looks.iter().all(|look| look.get(node) == last.get(node));
     let never_met = |still: NodeId, moving: NodeId| {
         looks.iter().all(|look| content(look, still) != content(look, moving))
@@ -110,7 +110,7 @@ pub fn judge_row(looks: &[RowSample], limits: RecheckLimits) -> RowVerdict {
     if left_behind { RowVerdict::Different } else { RowVerdict::InFlight }
 }
 
-/// What is wrong with a row on one node, measured by what most nodes hold.
+/// How a row on one node differs from the majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
@@ -118,11 +118,11 @@ pub enum Fault {
     Missing,
     /// Most nodes do not have it, this one does.
     Extra,
-    /// It has other values than on most nodes.
+    /// Its values differ from those on most nodes.
     Different,
 }
 
-/// Which nodes differ from what most of them hold; among equals what the node with the lowest number holds counts.
+/// The nodes that differ from the most common row. A tie is decided in favor of the node with the lowest ID.
 pub fn faults(look: &RowSample) -> BTreeMap<NodeId, Fault> {
     let votes = |of: Option<&str>| look.keys().filter(|node| content(look, **node) == of).count();
     let mut right: Option<(usize, Option<&str>)> = None;
@@ -232,7 +232,7 @@ mod tests {
 
     const LIMITS: RecheckLimits = RecheckLimits { confirmations: 2, looks_max: 6 };
 
-    /// A look as text: one word per node, `-` for no row, else its content, and after a dot its version.
+    /// Parses a check: one word per node, either `-` for no row or the content, a dot and the version.
     fn look(text: &str) -> RowSample {
         let row = |word: &str| {
             let (content, version) = word.split_once('.').unwrap_or((word, ""));
@@ -282,27 +282,27 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_arrives_is_no_difference() {
+    fn a_row_that_is_replicated_late_is_not_a_difference() {
         assert_eq!(judge(&["a.1 - a.7"]), RowVerdict::Again);
         assert_eq!(judge(&["a.1 - a.7", "a.1 a.4 a.7"]), RowVerdict::Equal);
     }
 
     #[test]
-    fn a_row_differs_when_nothing_changes_any_more() {
+    fn a_row_differs_only_after_its_versions_stop_changing() {
         assert_eq!(judge(&["a.1 b.2 a.3", "a.1 b.2 a.3"]), RowVerdict::Again);
         assert_eq!(judge(&["a.1 b.2 a.3"; 3]), RowVerdict::Different);
-        // It arrived and was deleted again in between: what stands still must do so twice.
+        // The row arrived and was deleted in between, so the confirmations start over.
         assert_eq!(judge(&["a.1 - a.3", "a.1 - a.4", "a.1 - a.4"]), RowVerdict::Again);
     }
 
     #[test]
-    fn equal_values_of_other_versions_are_equal() {
+    fn equal_values_with_different_versions_are_equal() {
         assert_eq!(judge(&["a.1 a.2 a.3"]), RowVerdict::Equal);
         assert_eq!(judge(&["- - -"]), RowVerdict::Equal);
     }
 
     #[test]
-    fn a_row_that_is_always_being_written_is_in_flight() {
+    fn a_continuously_updated_row_is_in_flight() {
         let looks = ["a.1 b.1", "c.2 b.2", "d.3 c.3", "e.4 d.4", "f.5 e.5", "g.6 f.6"];
         for shown in 1..looks.len() {
             assert_eq!(judge(&looks[..shown]), RowVerdict::Again);
@@ -311,12 +311,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_left_behind_differs_though_the_row_is_being_written() {
+    fn a_row_that_never_reaches_a_node_differs_despite_continuous_updates() {
         assert_eq!(
             judge(&["a.1 -", "b.2 -", "c.3 -", "d.4 -", "e.5 -", "f.6 -"]),
             RowVerdict::Different
         );
-        // It met the row once: then it has received it, and what is there now is on its way.
+        // The node matched once, so it does receive the row, and the current version is in flight.
         assert_eq!(
             judge(&["a.1 a.9", "b.2 a.9", "c.3 a.9", "d.4 a.9", "e.5 a.9", "f.6 a.9"]),
             RowVerdict::InFlight
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn what_most_nodes_hold_is_right() {
+    fn faults_are_determined_relative_to_the_majority() {
         let found = |text: &str| {
             faults(&look(text))
                 .into_iter()
@@ -342,7 +342,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_verdict_comes_in_time(states in proptest::collection::vec((0u8..3, 0u8..3), 1..12)) {
+        fn the_number_of_checks_per_row_is_bounded(states in proptest::collection::vec((0u8..3, 0u8..3), 1..12)) {
             let looks: Vec<_> = states.iter().map(|(a, b)| look(&format!("{a}.{a} {b}.{b}"))).collect();
             let verdict = judge_row(&looks, LIMITS);
             let equal = states.last().is_some_and(|(a, b)| a == b);

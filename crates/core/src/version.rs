@@ -18,7 +18,7 @@ use crate::time::Timestamp;
 #[serde(transparent)]
 pub struct VersionVector(BTreeMap<NodeId, Lsn>, #[serde(skip)] Vec<(NodeId, Lsn)>);
 
-/// How two version vectors stand to each other.
+/// The causal order of two version vectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Causality {
     /// Both have seen the same.
@@ -32,12 +32,12 @@ pub enum Causality {
 }
 
 impl VersionVector {
-    /// The vector that has seen nothing.
+    /// An empty vector.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// What was seen of `origin`.
+    /// The position up to which `origin` was seen.
     pub fn get(&self, origin: NodeId) -> Lsn {
         self.0.get(&origin).copied().unwrap_or(Lsn::ZERO)
     }
@@ -59,7 +59,7 @@ impl VersionVector {
         &self.1
     }
 
-    /// Raises what was seen of `origin` to `lsn`; never lowers it. Answers whether anything changed.
+    /// Advances the position of `origin` to `lsn`; never lowers it. Returns whether the position changed.
     pub fn advance(&mut self, origin: NodeId, lsn: Lsn) -> bool {
         if lsn <= self.get(origin) {
             return false;
@@ -68,7 +68,7 @@ impl VersionVector {
         true
     }
 
-    /// Forgets what was seen of `origin`.
+    /// Removes the entry of `origin`.
     pub fn remove(&mut self, origin: NodeId) {
         self.0.remove(&origin);
     }
@@ -85,7 +85,7 @@ impl VersionVector {
         other.0.iter().all(|(&origin, &lsn)| self.get(origin) >= lsn)
     }
 
-    /// How this vector stands to `other`.
+    /// The causal order of this vector relative to `other`.
     pub fn compare(&self, other: &Self) -> Causality {
         match (self.covers(other), other.covers(self)) {
             (true, true) => Causality::Equal,
@@ -100,12 +100,12 @@ impl VersionVector {
         self.0.iter().map(|(&origin, &lsn)| (origin, lsn))
     }
 
-    /// The number of origins of which anything was seen.
+    /// The number of origins with an entry.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nothing was seen of anyone.
+    /// Whether the vector has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -132,15 +132,15 @@ impl fmt::Display for VersionVector {
     }
 }
 
-/// The version of a row: who wrote it last and when. The derived order (commit time, then origin, then LSN) is total
-/// and is computed alike by every node, since it names the *writer* and never the node that applies.
+/// The version of a row: its last writer and commit time. The derived order (commit time, then origin, then LSN) is
+/// total and the same on every node, because it depends on the *writer* and never on the applying node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowVersion {
     /// When the writing transaction committed at its origin.
     pub commit_time: Timestamp,
-    /// Where it committed.
+    /// The node on which it committed.
     pub origin: NodeId,
-    /// Its commit LSN there.
+    /// Its commit LSN on that node.
     pub lsn: Lsn,
 }
 
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_only_rises_and_zero_is_no_entry() {
+    fn entries_only_advance_and_zero_is_not_stored() {
         let node = NodeId::new(2).unwrap();
         let mut vector = VersionVector::new();
         assert!(!vector.advance(node, Lsn::ZERO) && vector.is_empty());
@@ -202,7 +202,7 @@ mod tests {
         }
 
         #[test]
-        fn compare_agrees_with_its_mirror(a in vectors(), b in vectors()) {
+        fn swapping_the_operands_reverses_the_comparison(a in vectors(), b in vectors()) {
             let mirror = match b.compare(&a) {
                 Causality::Equal => Causality::Equal,
                 Causality::Before => Causality::After,

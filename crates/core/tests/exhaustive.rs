@@ -30,7 +30,7 @@ struct Transaction {
     origin: NodeId,
     commit_lsn: Lsn,
     commit_time: Timestamp,
-    /// What the origin had seen of the others.
+    /// The transactions of other nodes that the origin had seen.
     vector: VersionVector,
 }
 
@@ -53,7 +53,7 @@ impl History {
         self.of(origin).find(|transaction| transaction.commit_lsn == lsn)
     }
 
-    /// All that `vector` stands for, with the causes of each, as a vector.
+    /// The causal closure of `vector`.
     fn closure(&self, vector: &VersionVector) -> VersionVector {
         let mut closed = vector.clone();
         for (origin, lsn) in vector.iter() {
@@ -77,8 +77,8 @@ impl History {
                 }
                 let seen = self.0.iter().filter(|t| vector.get(t.origin) >= t.commit_lsn);
                 let latest = seen.chain(own).map(|t| t.commit_time).max().unwrap_or_default();
-                // Directly after what was seen (so that concurrent ones tie); in short histories also later than
-                // everything (so that none ties).
+                // Commit times directly after the seen transactions (so that concurrent ones tie); in short histories
+                // also later than all others (so that none ties).
                 let late = (self.0.len() < 3).then_some(Timestamp(4 + self.0.len() as i64));
                 for commit_time in late.into_iter().chain([latest.plus_us(1)]) {
                     let mut history = self.clone();
@@ -126,7 +126,7 @@ fn histories(transactions: usize) -> Vec<History> {
     histories
 }
 
-/// One node while it receives a history: everything that decides what may happen next.
+/// The state of one node while it receives a history, which determines the possible next steps.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Receiver {
     applied: BTreeMap<NodeId, Lsn>,
@@ -181,7 +181,7 @@ fn steps(history: &History, here: NodeId, at: &Receiver, last: Timestamp) -> Vec
                 let causes = history.closure(&transaction.vector);
                 assert!(applied.covers(&causes), "{transaction:?} overtook {causes} at {here}");
                 assert!(at.now >= transaction.commit_time);
-                // In this history, the node commits its own next one before it sees more than that one had seen.
+                // In this history, the node commits next before it sees more than that commit had seen.
                 if own.is_none_or(|own| own.vector.get(origin) >= transaction.commit_lsn) {
                     let remote = transaction.version();
                     let row = match (last_write_wins(at.row, remote), at.row) {
@@ -203,7 +203,7 @@ fn steps(history: &History, here: NodeId, at: &Receiver, last: Timestamp) -> Vec
     steps
 }
 
-/// Walks every order in which `here` can receive the history; answers how many situations there were.
+/// Explores every order in which `here` can receive the history, and returns the number of states.
 fn receive_in_every_order(history: &History, here: NodeId) -> usize {
     let times = || history.0.iter().map(|t| t.commit_time);
     let (first, last) = (times().min().unwrap(), times().max().unwrap());
@@ -229,7 +229,7 @@ fn receive_in_every_order(history: &History, here: NodeId) -> usize {
 }
 
 #[test]
-fn every_history_is_delivered_causally_once_and_wholly_in_every_order_and_converges() {
+fn every_history_is_delivered_causally_exactly_once_and_converges_in_every_order() {
     let (mut count, mut situations) = (0, 0);
     for transactions in 1..=4 {
         for history in histories(transactions) {
@@ -278,7 +278,7 @@ fn register(node: NodeId, uuid: &str, incarnation: u32) -> Command {
     }
 }
 
-/// Applies a command and checks all that holds for every command in every state.
+/// Applies a command and checks the invariants that hold for every command in every state.
 fn apply_checked(before: &ClusterState, command: &Command) -> ClusterState {
     let mut after = before.clone();
     let outcome = after.apply(command);
@@ -307,7 +307,7 @@ fn apply_checked(before: &ClusterState, command: &Command) -> ClusterState {
 }
 
 #[test]
-fn every_sequence_of_commands_keeps_the_rules_of_the_state() {
+fn every_command_sequence_preserves_the_state_invariants() {
     let commands = commands();
     let mut states = vec![ClusterState::default()];
     for _ in 0..4 {
@@ -372,7 +372,7 @@ fn clusters() -> Vec<ClusterState> {
 }
 
 #[test]
-fn every_failover_decision_that_is_applied_leads_to_keep() {
+fn an_applied_failover_decision_causes_no_further_failover() {
     let config =
         failover::Config { unready_ms: 500, cooldown_ms: 300, ..failover::Config::default() };
     let (facts, clusters) = (all_facts(), clusters());
@@ -414,7 +414,7 @@ fn decision_holds(
             false
         }
         failover::Decision::Appoint(node) => {
-            // One that serves gives way only for want of space, and only to one that has it.
+            // A working primary is replaced only for lack of disk space, and only by a node that has space.
             let gives_way =
                 |primary: &NodeId| nodes[primary].short_of_space && !nodes[&node].short_of_space;
             assert!(serves(&node));

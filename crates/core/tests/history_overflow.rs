@@ -218,7 +218,7 @@ fn run(steps: Vec<Step>, entries_max: usize) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn answers_do_not_depend_on_the_memory_limit(steps in steps(), entries_max in 1usize..20) {
+    fn results_do_not_depend_on_the_memory_limit(steps in steps(), entries_max in 1usize..20) {
         run(steps, entries_max);
     }
 }

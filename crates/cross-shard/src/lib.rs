@@ -7,7 +7,7 @@
 //! refused, and the server rejects every read that the [`Permit`] does not cover.
 //!
 //! **Layers:** `collation` · `parameters` · `refusal` ← `encoding` · `expression` · `names` · `tokens` ← `scope` ←
-//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `aliases` ← `analysis` ←
+//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `aliases` · `queue` ← `analysis` ←
 //! `cache` · `resolution` · `rewrite` · `unguarded` ← `permit`
 
 mod aliases;
@@ -23,6 +23,7 @@ mod parameters;
 mod permit;
 mod plan;
 mod pushdown;
+mod queue;
 mod references;
 mod refusal;
 mod resolution;

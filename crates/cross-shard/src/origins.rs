@@ -59,15 +59,20 @@ impl<'a> Tracer<'a> {
     }
 
     /// The conditions that joins with constants impose on the rows `t` of an item, and the location of the relation
-    /// whose rows provide its primary key or its `ctid`, if any.
-    pub(crate) fn joins(self, scope: &Scope<'a>, place: usize) -> (Vec<Filter>, Option<usize>) {
-        let Some(table) = scope.items[place].table else { return (Vec::new(), None) };
+    /// whose rows provide its primary key or its `ctid`, if any. The last result has the other columns that must equal
+    /// the column of that name in a relation, each with the relation's location.
+    pub(crate) fn joins(
+        self,
+        scope: &Scope<'a>,
+        place: usize,
+    ) -> (Vec<Filter>, Option<usize>, Vec<(usize, String)>) {
+        let Some(table) = scope.items[place].table else { return Default::default() };
         let links: Vec<_> = scope.items[place]
             .conditions
             .iter()
             .flat_map(|it| self.links(scope, place, it))
             .collect();
-        let (mut filters, mut selected_by) = (Vec::new(), None);
+        let (mut filters, mut selected_by, mut shared) = (Vec::new(), None, Vec::new());
         for Link { column, source, origin, cast } in &links {
             let provides = |name: &str| {
                 links.iter().any(|link| {
@@ -92,10 +97,13 @@ impl<'a> Tracer<'a> {
                 {
                     selected_by = Some(*location);
                 }
+                Origin::Column(location, other) if other == column => {
+                    shared.push((*location, (*column).to_owned()));
+                }
                 Origin::Constants(_) | Origin::Column(..) => {}
             }
         }
-        (filters, selected_by)
+        (filters, selected_by, shared)
     }
 
     /// The rows with which those of an `INSERT` can conflict.

@@ -62,9 +62,10 @@ pub(crate) struct Reference {
     pub(crate) keys: Option<Vec<Key>>,
     /// See [`Scope::filters`].
     pub(crate) filters: Vec<Filter>,
-    /// See [`Tracer::joins`], also for the next field.
+    /// See [`Tracer::joins`], also for the next two fields.
     pub(crate) joins: Vec<Filter>,
     pub(crate) selected_by: Option<usize>,
+    pub(crate) shared_columns: Vec<(usize, String)>,
     pub(crate) conflicts: Option<Conflicts>,
     /// The rows that the plan needs.
     pub(crate) planned: Option<Selection>,
@@ -269,7 +270,8 @@ impl Finder<'_> {
             && let Some(table) = table
         {
             (reference.keys, reference.filters) = (keys.clone(), scope.filters(place));
-            (reference.joins, reference.selected_by) = Tracer::new(statement).joins(scope, place);
+            (reference.joins, reference.selected_by, reference.shared_columns) =
+                Tracer::new(statement).joins(scope, place);
             // The cursor has borrowed the row.
             if place == 0 && open(&query["where_clause"]).0 == "CurrentOfExpr" {
                 reference.joins.push(Filter { sql: "false".to_owned(), may_fail: false });

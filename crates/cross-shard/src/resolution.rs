@@ -123,7 +123,7 @@ impl Analysis {
     }
 
     /// The largest sum of LIMIT and OFFSET, if all are known.
-    fn limit(&self, parameters: &Parameters<'_>) -> Option<i64> {
+    pub(crate) fn limit(&self, parameters: &Parameters<'_>) -> Option<i64> {
         let add = |sum: i64, key: &Key| {
             let value: u32 =
                 key.value(parameters, |number| self.has_one_type(number))?.parse().ok()?;

@@ -11,6 +11,7 @@ use crate::expression::{self, LOCAL, local, remote};
 use crate::origins::{Conflicts, IndexValues};
 use crate::parameters::Parameters;
 use crate::pushdown::Pushdown;
+use crate::queue::{self, Queue};
 use crate::references::{Access, Reference};
 use crate::refusal::Refusal;
 use crate::tokens::{Edit, Tokens};
@@ -58,6 +59,11 @@ impl<'a> Execution<'a> {
         Ok(self.analysis.is_resolved.then_some(tables))
     }
 
+    /// Whether the statement must be [rewritten](Self::reading) although it may read no other node.
+    pub fn takes_jobs(&self) -> bool {
+        self.queue().is_some()
+    }
+
     /// The statement, reading the missing shards through a ticket.
     ///
     /// # Errors
@@ -70,10 +76,13 @@ impl<'a> Execution<'a> {
     /// parameters whose numbers are added to `used`, by their positions there. Unless the statement `is_next`,
     /// others can change which rows its LIMIT selects.
     pub fn borrowing(&self, used: &mut Vec<usize>, is_next: bool) -> String {
-        let mut sql = String::new();
+        let queue = self.queue().filter(|_| is_next);
+        let mut sql = queue.as_ref().map(|it| self.borrow_unlocked(it, used)).unwrap_or_default();
+        let source = queue.map(|(source, ..)| source);
         for reference in self.analysis.tables() {
             let (shards, planned) = (self.shards(reference), reference.planned.as_ref());
             if self.missing(reference).is_empty()
+                || source.is_some_and(|source| std::ptr::eq(source, reference))
                 || matches!(reference.access, Access::Read | Access::Insert)
                 || planned.is_some_and(|rows| rows.condition == "false")
             {
@@ -85,7 +94,9 @@ impl<'a> Execution<'a> {
                 sql += &format!(", synapsedb.borrow_conflicts({table}, '{shards}', {conflicts})");
                 continue;
             }
-            let [condition, fallback] = renumber(self.conditions(reference), used);
+            let chosen = source.map(|source| chosen_values(reference, source)).unwrap_or_default();
+            let [condition, fallback] =
+                renumber(self.conditions(reference).map(|it| it + &chosen), used);
             let fallback = self.fallback_argument(&condition, &fallback);
             if expression::parameters(&condition).next().is_some() {
                 // This gives the parameters their types.
@@ -123,6 +134,63 @@ impl<'a> Execution<'a> {
         }
     }
 
+    /// The statement's query for jobs if it borrows rows of their table, with its table and its number of rows.
+    fn queue(&self) -> Option<(&'a Reference, Queue, i64)> {
+        let Analysis { references, text, is_cursor, .. } = self.analysis;
+        let ([locking], [_]) = (&references.locking[..], &references.limits[..]) else {
+            return None;
+        };
+        let is_source =
+            |it: &&Reference| it.access == Access::Lock && it.table.is_some() && !it.is_in_view;
+        let source = references.all.iter().find(is_source)?;
+        let borrows = |it: &Reference| {
+            it.qualified() == source.qualified()
+                && it.access != Access::Read
+                && !self.missing(it).is_empty()
+        };
+        references.all.iter().any(borrows).then_some(())?;
+        let count =
+            self.analysis.limit(self.parameters).filter(|count| *count <= queue::ROWS_MAX)?;
+        (locking.ends_with("update skip locked") && !is_cursor).then_some(())?;
+        let others =
+            references.all.iter().map(|it| it.location).filter(|it| *it != source.location);
+        let queue = Queue::of(&Tokens::of(text).ok()?, source, &Vec::from_iter(others))?;
+        (self.is_typed(&queue.filter) && self.is_typed(&queue.order))
+            .then_some((source, queue, count))
+    }
+
+    /// The expressions that choose and borrow the rows of that query.
+    fn borrow_unlocked(
+        &self,
+        (source, queue, count): &(&Reference, Queue, i64),
+        used: &mut Vec<usize>,
+    ) -> String {
+        let first = source.planned.as_ref().and_then(|rows| rows.first.as_ref());
+        // A condition that can fail is left to the filter, unless the other nodes apply the limit.
+        let [all, safe] = self.conditions(source);
+        let condition = if first.is_some() { all } else { safe };
+        let [condition, filter, order] =
+            renumber([condition, queue.filter.clone(), queue.order.clone()], used);
+        let (table, alias, locking) =
+            (&source.sql, &queue.alias, &self.analysis.references.locking[0]);
+        // The first two give the parameters their types.
+        format!(
+            ", exists (select from {table} {alias} where false and ({}) {}), \
+             exists (select from {table} t where false and {}), \
+             synapsedb.borrow_unlocked({}, '{}', {}, {}, {}, {}, {}, {count}, '{locking}')",
+            local(&filter),
+            local(&order),
+            local(&condition),
+            quote::literal(table),
+            self.shards(source),
+            remote(&condition),
+            first.map_or("null".to_owned(), |(sorting, _)| remote(sorting)),
+            quote::literal(alias),
+            remote(&filter),
+            remote(&order),
+        )
+    }
+
     /// Rewrites the statement or one of its views.
     fn rewrite(&self, part: &'a Analysis, ticket: &str) -> Result<String, Refusal> {
         if let Some(pushdown) = self.pushdown(part) {
@@ -131,7 +199,9 @@ impl<'a> Execution<'a> {
             let shards = part.tables().iter().fold(0, |all, it| all | self.shards(it));
             return Ok(format!("{explain} {}", pushdown.sql(query, ticket, shards)));
         }
-        let (tokens, mut edits) = (Tokens::of(&part.text)?, Vec::new());
+        let queue = self.queue().filter(|_| std::ptr::eq(part, self.analysis));
+        let (tokens, mut edits) =
+            (Tokens::of(&part.text)?, queue.map_or(Vec::new(), |it| it.1.edits));
         for (place, reference) in part.references.all.iter().enumerate() {
             let source = match part.views.get(&place) {
                 Some(view) if !view.tables().iter().any(|it| self.is_collected(it)) => continue,
@@ -328,6 +398,27 @@ fn without_waiting(borrowing: &str) -> String {
          pg_catalog.set_config('lock_timeout', '100ms', true){borrowing}, \
          pg_catalog.set_config('lock_timeout', pg_catalog.current_setting('synapsedb.saved_lock_timeout'), true)"
     )
+}
+
+/// The conditions that a changed row `t` shares values with the rows that have been chosen from `source`.
+fn chosen_values(target: &Reference, source: &Reference) -> String {
+    let is_scalar = |name: &str| {
+        let column = target.table.as_ref().and_then(|table| table.column(name));
+        column.and_then(|it| it.r#type.as_ref()).is_some_and(|name| !name.ends_with(']'))
+    };
+    let is_shared = |(location, name): &&(usize, String)| {
+        (*location, target.qualified(), target.access)
+            == (source.location, source.qualified(), Access::Change)
+            && !target.is_in_view
+            && is_scalar(name)
+    };
+    let condition = |(_, name): &(usize, String)| {
+        let (name, table) = (quote::ident(name), &source.sql);
+        format!(
+            " and t.{name} = any ({LOCAL}array(select {name} from synapsedb.chosen_rows(null::{table})){LOCAL})"
+        )
+    };
+    target.shared_columns.iter().filter(is_shared).map(condition).collect()
 }
 
 fn renumber<const N: usize>(all: [String; N], used: &mut Vec<usize>) -> [String; N] {

@@ -31,6 +31,30 @@ impl<'a> Tokens<'a> {
         self.spans.get(at).map_or(self.text.len(), |span| span.start)
     }
 
+    pub(crate) fn end(&self, at: usize) -> usize {
+        self.spans.get(at).map_or(self.text.len(), |span| span.end)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    pub(crate) fn text(&self, tokens: Range<usize>) -> &'a str {
+        &self.text[self.start(tokens.start)..self.end(tokens.end - 1)]
+    }
+
+    /// The tokens within the innermost parentheses around this one, or all.
+    pub(crate) fn enclosing(&self, at: usize) -> Range<usize> {
+        let opening = (0..at).rfind(|before| self.is(*before, "(") && self.closing(*before) > at);
+        opening.map_or(0..self.len(), |opening| opening + 1..self.closing(opening))
+    }
+
+    /// The tokens of a range that are not within its parentheses.
+    pub(crate) fn outside(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
+        let next = |at: &usize| Some(if self.is(*at, "(") { self.closing(*at) } else { *at } + 1);
+        std::iter::successors(Some(range.start), next).take_while(move |at| *at < range.end)
+    }
+
     /// Whether the token is one of the words, which are separated by spaces.
     pub(crate) fn is(&self, at: usize, words: &str) -> bool {
         let token = self.spans.get(at).and_then(|span| self.text.get(span.clone()));

@@ -98,7 +98,7 @@ impl Ddl {
     }
 }
 
-/// A row of `synapsedb.ddl`, as `synapsedb.record_ddl()` writes it.
+/// A row of `synapsedb.ddl`, as `synapsedb.publish_ddl()` writes it.
 #[derive(Debug, Deserialize)]
 struct CapturedDdl {
     /// The client's query string, or the statement itself if `whole`; absent if an earlier row of the transaction has

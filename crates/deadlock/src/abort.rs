@@ -79,6 +79,9 @@ async fn abort_here(agent: &Agent, request: &Abort) -> Result<bool> {
             Ok(true)
         }
         Victim::Session { node, pid, transaction_start, wait_start, .. } => {
+            if agent.dependencies.transactions.abort_lock_wait(*pid, detail.clone()) {
+                return Ok(true);
+            }
             announce(agent, &Cancellation { node: *node, pid: *pid, detail: Some(detail) }).await;
             let (started_us, waiting_us) = (transaction_start.unix_us(), wait_start.unix_us());
             let sql = include_str!("sql/cancel.sql");

@@ -37,13 +37,21 @@ pub(crate) async fn collect(agent: &Agent, timeout: Duration) -> Collection {
 
 async fn report(agent: &Agent) -> Result<Report> {
     let replication = &agent.dependencies.replication;
-    let backends = backends(agent).await?;
+    let (mut backends, lock_sessions) =
+        (backends(agent).await?, agent.dependencies.transactions.lock_sessions());
+    for backend in &mut backends {
+        if lock_sessions.iter().any(|session| session.pid == backend.pid) {
+            backend.kind = BackendKind::Client;
+            "(row locks for a transaction on another node)".clone_into(&mut backend.statement);
+        }
+    }
     let branches = agent.dependencies.transactions.branches().into_iter();
     Ok(Report {
         backends,
         branches: branches.filter_map(|branch| branch_state(agent, branch)).collect(),
         stream_waits: replication.stream_waits(),
         commit_quorum: replication.commit_quorum(),
+        lock_sessions,
     })
 }
 

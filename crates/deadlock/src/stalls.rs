@@ -1,4 +1,5 @@
-//! Wakes the detector on the Raft leader while a coordinator, an apply worker or DDL on this node makes no progress.
+//! Wakes the detector on the Raft leader while a coordinator, a lock session, an apply worker or DDL on this node makes
+//! no progress.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +25,8 @@ enum Work {
     Coordinator(Gid),
     /// This backend waits for the global DDL lock or a drain.
     Ddl(u32),
+    /// This backend locks rows for a transaction of another node.
+    LockSession(u32),
     /// An apply worker has received transactions of this origin beyond this position.
     Apply(NodeId, Lsn),
 }
@@ -56,7 +59,10 @@ fn work_in_progress(agent: &Agent) -> BTreeSet<Work> {
     let workers = agent.dependencies.replication.busy_apply_workers().into_iter();
     let workers = workers.map(|(origin, applied)| Work::Apply(origin, applied));
     let ddl = (agent.dependencies.ddl_waits)().into_keys().map(Work::Ddl);
-    coordinators.chain(workers).chain(ddl).collect()
+    let sessions = agent.dependencies.transactions.lock_sessions().into_iter();
+    let sessions =
+        sessions.filter(|session| session.is_running).map(|session| Work::LockSession(session.pid));
+    coordinators.chain(workers).chain(ddl).chain(sessions).collect()
 }
 
 async fn wake_leader(agent: &Agent) {

@@ -14,7 +14,7 @@ const OVERRIDE: &str = "SYNAPSEDB_BIN";
 #[derive(Clone, Debug)]
 pub struct Binary {
     path: PathBuf,
-    /// Whether its clusters are made the quick way: with data in memory, which is copied where it can be.
+    /// Whether its clusters are created the quick way: with data in memory, copied from a template where possible.
     pub(crate) quick: bool,
     /// The script that installs its internal schema in the template of such a cluster.
     pub(crate) schema: Option<fn() -> String>,
@@ -33,11 +33,11 @@ pub fn is_overridden() -> bool {
 }
 
 impl Binary {
-    /// The binary for a tool that Cargo tells nothing: `SYNAPSEDB_BIN`, else the one beside the running tool, else
-    /// the release or debug build in the target directory. Its clusters lie on the disk, as those of users do.
+    /// The binary for a tool to which Cargo passes no path: `SYNAPSEDB_BIN`, else the binary next to the running tool,
+    /// else the release or debug build in the target directory. Its clusters are stored on disk, like those of users.
     ///
     /// # Errors
-    /// When there is none, with the command that builds it.
+    /// When no binary exists. The error includes the command that builds it.
     pub fn find() -> Result<Self> {
         if let Some(path) = std::env::var_os(OVERRIDE) {
             return Ok(Self { path: path.into(), quick: false, schema: None });
@@ -64,7 +64,7 @@ impl Binary {
         Self { schema: (!is_overridden()).then_some(script), ..self }
     }
 
-    /// Where it is.
+    /// The path of the binary.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -72,7 +72,7 @@ impl Binary {
     /// Lays out and starts a cluster of `nodes` nodes and waits until every one of them is ready.
     ///
     /// # Panics
-    /// When the cluster does not become ready; its data is kept and named.
+    /// When the cluster does not become ready; its data is kept and the path is printed.
     pub async fn cluster(&self, nodes: u16) -> Cluster {
         let cluster = self.lay_out(nodes);
         cluster.start().await;
@@ -90,7 +90,7 @@ impl Binary {
         }
     }
 
-    /// Runs the binary with `arguments` to its end.
+    /// Runs the binary with `arguments` to completion.
     ///
     /// # Panics
     /// When it cannot be run at all.
@@ -111,7 +111,7 @@ impl Binary {
     /// Runs the binary and returns what it printed.
     ///
     /// # Errors
-    /// When it fails, with its own words.
+    /// When the command fails, with its error output.
     pub fn output(&self, arguments: &[&str]) -> Result<String> {
         let output = self
             .command(arguments)

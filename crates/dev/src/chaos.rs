@@ -1,8 +1,8 @@
 //! Writes on all nodes while agents and servers are killed and started again; then every node must hold the same
 //! rows and every acknowledged one exactly once.
 //!
-//! A seed decides which fault lasts how long, not when the processes do what: a run with the same seed is alike, not
-//! the same.
+//! The seed determines the faults and their durations, but not the timing of the processes: runs with the same seed are
+//! similar, not identical.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ use crate::node::Node;
 /// What is done to the cluster and for how long.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// How long the faults go on.
+    /// How long faults are injected.
     pub duration: Duration,
     /// The pause between two faults.
     pub between: Duration,
-    /// How long a killed agent stays away at most.
+    /// The maximum downtime of a killed agent.
     pub away_ms_max: u64,
     /// The writers.
     pub load: load::Config,
     /// The faults to choose from.
     pub faults: Vec<Fault>,
-    /// Decides for how long a node is away and how its clock is set.
+    /// Determines how long a node is down and how its clock is set.
     pub seed: u64,
 }
 
-/// What can befall a node.
+/// A fault that affects one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL of the agent, which is started again.
@@ -41,12 +41,12 @@ pub enum Fault {
     KillPostgres,
     /// SIGKILL of both.
     KillBoth,
-    /// The agent stands still and goes on.
+    /// The agent is paused and resumed.
     Pause,
     /// The agent is cut off from its peers and joins them again (where the machine allows it).
     CutOff,
-    /// The node's clock is set to another time within the allowed skew (where the node has one of its own): ahead while
-    /// it runs, back while agent and server are killed, for at least as long as it is set back.
+    /// The node's clock is changed within the allowed skew, if the node has its own clock. It is set forward while the
+    /// node runs, and back while the agent and the server are down for at least the size of the step.
     SetClock,
 }
 
@@ -66,7 +66,7 @@ impl Default for Config {
     }
 }
 
-/// What a run has shown.
+/// The result of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Report {
     /// Transactions that were acknowledged.
@@ -75,16 +75,16 @@ pub struct Report {
     pub ambiguous: usize,
     /// Transactions that the server refused.
     pub refused: usize,
-    /// Faults that were made.
+    /// Faults that were injected.
     pub faults: usize,
     /// Seconds from the last write until all nodes were equal.
     pub settle_s: f64,
 }
 
-/// Makes the tables, runs load and faults, and checks the outcome.
+/// Creates the tables, runs load and faults, and checks the outcome.
 ///
 /// # Errors
-/// What was lost, doubled or different, or that the cluster did not recover.
+/// Rows are lost, duplicated or different, or the cluster did not recover.
 pub async fn run(cluster: &Cluster, config: &Config) -> Result<Report> {
     load::prepare(cluster, &config.load).await;
     let load = Load::start(cluster, &config.load);
@@ -115,8 +115,8 @@ pub async fn run(cluster: &Cluster, config: &Config) -> Result<Report> {
     Ok(report)
 }
 
-/// Lets one fault befall one node: both in turn, so that a short run makes every fault and reaches every node, and
-/// shifted, so that a long one lets every fault befall every node.
+/// Injects one fault into one node. Faults and nodes both rotate, so that a short run covers every fault and every
+/// node. The rotations shift, so that a long run covers every combination.
 pub(crate) async fn befall(cluster: &Cluster, config: &Config, turn: usize) {
     let nodes = cluster.nodes();
     let node = &nodes[turn % nodes.len()];
@@ -160,7 +160,7 @@ pub(crate) async fn befall(cluster: &Cluster, config: &Config, turn: usize) {
     }
 }
 
-/// A clock that is set back while the node runs breaks a promise of the machine. This one is only wrong.
+/// Setting a clock back while the node runs would violate an assumption about the host. This clock is merely wrong.
 async fn set_clock(node: &Node, before: i64, after: i64) {
     tracing::info!("the clock of node {} from {before} ms to {after} ms ahead", node.number());
     if after >= before {
@@ -173,10 +173,10 @@ async fn set_clock(node: &Node, before: i64, after: i64) {
     node.start();
 }
 
-/// Gives every node a clock of its own, each another time ahead; before the cluster is started.
+/// Gives every node its own clock, each with a different offset. Call this before the cluster is started.
 ///
 /// # Errors
-/// What this machine is missing for it.
+/// This machine lacks a prerequisite.
 pub fn own_clocks(cluster: &Cluster, seed: u64) -> Result<(), String> {
     Node::can_have_own_clock()?;
     let mut chance = StdRng::seed_from_u64(seed);
@@ -189,7 +189,7 @@ pub fn own_clocks(cluster: &Cluster, seed: u64) -> Result<(), String> {
 }
 
 fn kill_server(node: &Node) {
-    // It may still be down from the fault before.
+    // The node may still be down from the previous fault.
     if crate::process::postmaster(&node.pgdata()).is_some() {
         node.kill_postgres();
     }

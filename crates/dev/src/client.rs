@@ -17,10 +17,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one statement of a test may take.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A place that takes SQL: a node's server or an endpoint of the router, with the role of the application.
+/// A node's server or an endpoint of the router, accessed with the role of the application.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// What it is called in failures.
+    /// The name used in failure messages.
     pub name: String,
     /// Its port on 127.0.0.1.
     pub port: u16,
@@ -32,7 +32,7 @@ pub struct Server {
     pub password: String,
     /// The database.
     pub database: String,
-    /// Whether statements may run in a session that has run others: not where each session is to be told apart.
+    /// Whether sessions may be reused. They may not where individual sessions must be distinguished.
     pub keeps_sessions: bool,
 }
 
@@ -83,7 +83,7 @@ impl Session {
     }
 
     fn start(client: Client, connection: impl Future + Send + 'static) -> Self {
-        // The end of the connection shows in the next statement.
+        // A closed connection is reported by the next statement.
         let connection = tokio::spawn(async move {
             connection.await;
         });
@@ -98,7 +98,7 @@ impl Server {
         Self { database: database.to_owned(), keeps_sessions: false, ..self.clone() }
     }
 
-    /// The place on `port` with the development role, database and password.
+    /// The server on `port` with the development role, database and password.
     pub fn new(name: impl Into<String>, port: u16) -> Self {
         let word = || "synapsedb".to_owned();
         Self {
@@ -112,7 +112,7 @@ impl Server {
         }
     }
 
-    /// The line with which `psql` reaches it.
+    /// The connection URL for `psql`.
     pub fn url(&self) -> String {
         let Self { port, user, password, database, .. } = self;
         format!("postgresql://{user}:{password}@127.0.0.1:{port}/{database}")
@@ -121,7 +121,7 @@ impl Server {
     /// Opens a session.
     ///
     /// # Errors
-    /// When the server refuses it or does not answer.
+    /// When the server refuses the connection or does not respond.
     pub async fn try_session(&self) -> Result<Session> {
         let mut config = tokio_postgres::Config::new();
         config
@@ -154,7 +154,7 @@ impl Server {
     /// Opens a session.
     ///
     /// # Panics
-    /// When the server refuses it or does not answer.
+    /// When the server refuses the connection or does not respond.
     pub async fn session(&self) -> Session {
         match self.try_session().await {
             Ok(session) => session,
@@ -162,10 +162,10 @@ impl Server {
         }
     }
 
-    /// Runs statements in a session that is as new, and returns their rows as `psql -At` prints them.
+    /// Runs statements in a new or reset session, and returns their rows as `psql -At` prints them.
     ///
     /// # Errors
-    /// The server's error, with where and what was tried.
+    /// The server's error, with the name of the server and the statement.
     pub async fn try_rows(&self, sql: &str) -> Result<Vec<String>> {
         let session = match self.keeps_sessions {
             true => kept::take(self).await?,
@@ -205,7 +205,7 @@ impl Server {
     /// The one value of a query.
     ///
     /// # Panics
-    /// With the server's error, or when the answer is not exactly one row.
+    /// With the server's error, or when the result is not exactly one row.
     pub async fn value(&self, sql: &str) -> String {
         let mut rows = self.rows(sql).await;
         assert_eq!(rows.len(), 1, "{}: exactly one row was expected of\n  {sql}", self.name);
@@ -226,10 +226,10 @@ impl Server {
         }
     }
 
-    /// Whether a query answers exactly `expected` rows, as a look for [`crate::eventually`].
+    /// Checks that a query returns exactly the `expected` rows; for use with [`crate::eventually`].
     ///
     /// # Errors
-    /// What it answers instead.
+    /// The rows that the query returns instead.
     pub async fn shows(&self, sql: &str, expected: &[&str]) -> Result<(), String> {
         match self.try_rows(sql).await {
             Ok(rows) if rows == expected => Ok(()),
@@ -239,7 +239,7 @@ impl Server {
     }
 }
 
-/// What the server said, in one line: the message of a tokio-postgres error alone is "db error".
+/// The server's error in one line: the message of a tokio-postgres error alone is "db error".
 pub fn words(error: &tokio_postgres::Error) -> String {
     let Some(error) = error.as_db_error() else {
         return match std::error::Error::source(error) {

@@ -1,4 +1,4 @@
-//! A node's own clock: its agent and its server run under libfaketime, which adds to the time what a file says.
+//! A node's own clock: its agent and its server run under libfaketime, which reads the time offset from a file.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -11,7 +11,7 @@ use crate::{postgres, process, template};
 
 /// The library for programs with threads, below `/usr/lib`: of Debian and Ubuntu, and of Red Hat.
 const LIBRARIES: [&str; 2] = ["faketime/libfaketimeMT.so.1", "libfaketimeMT.so.1"];
-/// Where libfaketime keeps what its processes share.
+/// Where libfaketime keeps the state that its processes share.
 const SHARED: &str = "/dev/shm";
 
 /// The clock of one node.
@@ -25,7 +25,7 @@ pub(crate) struct Clock {
 /// Whether this machine can give a node a clock of its own.
 ///
 /// # Errors
-/// What is missing.
+/// A prerequisite is missing.
 pub fn library() -> Result<PathBuf> {
     let multiarch = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     let folders = multiarch.map(|entry| entry.path()).chain(["/usr/lib64".into()]);
@@ -39,8 +39,8 @@ pub fn library() -> Result<PathBuf> {
 }
 
 impl Clock {
-    /// Makes the clock of the node whose directory is `folder`: the file with its offset, and a directory of
-    /// PostgreSQL's programs in which the server is one that runs under the library.
+    /// Creates the clock of the node whose directory is `folder`: the file with its offset, and a directory of
+    /// PostgreSQL binaries in which the server runs under the library.
     pub(crate) fn make(folder: &Path) -> Result<Self> {
         let (library, file) = (library()?, folder.join("clock"));
         let clock = Self { library, file, ahead_ms: AtomicI64::new(0) };
@@ -65,12 +65,12 @@ impl Clock {
         Ok(clock)
     }
 
-    /// The directory of PostgreSQL's programs for `postgres.bin_dir`.
+    /// The directory of PostgreSQL's binaries for `postgres.bin_dir`.
     pub(crate) fn programs(&self) -> PathBuf {
         self.file.with_file_name("bin")
     }
 
-    /// Sets how far it is ahead, from now on, in the processes that run too.
+    /// Sets the clock's offset from now on, also for running processes.
     pub(crate) fn set(&self, ahead_ms: i64) -> Result<()> {
         let (sign, ms) = (if ahead_ms < 0 { '-' } else { '+' }, ahead_ms.unsigned_abs());
         self.say(&format!("{sign}{}.{:03}", ms / 1000, ms % 1000))?;
@@ -78,13 +78,13 @@ impl Clock {
         Ok(())
     }
 
-    /// Lets it stand still at a second since 1970, until it is set.
+    /// Stops the clock at a Unix time in seconds, until it is set again.
     pub(crate) fn stop_at(&self, unix_s: u64) -> Result<()> {
         self.say(&unix_s.to_string())
     }
 
     fn say(&self, text: &str) -> Result<()> {
-        // By a new file, so that nobody reads half of it.
+        // Uses a new file, so that no process reads a partial value.
         let new = self.file.with_extension("new");
         fs::write(&new, text)
             .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(0o644)))
@@ -92,7 +92,7 @@ impl Clock {
             .with_context(|| format!("write {}", self.file.display()))
     }
 
-    /// How far it is ahead.
+    /// The clock's offset.
     pub(crate) fn ahead_ms(&self) -> i64 {
         self.ahead_ms.load(Ordering::Relaxed)
     }
@@ -102,7 +102,7 @@ impl Clock {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
             ("FAKETIME_TIMESTAMP_FILE", self.file.display().to_string()),
-            // An instant is told in seconds since 1970.
+            // An absolute time is specified in Unix seconds.
             ("FAKETIME_FMT", "%s".to_owned()),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
@@ -111,7 +111,7 @@ impl Clock {
     }
 }
 
-/// Removes what processes share that were killed.
+/// Removes the shared state that killed processes have left behind.
 pub(crate) fn remove_leftovers() {
     for entry in fs::read_dir(SHARED).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -120,7 +120,7 @@ pub(crate) fn remove_leftovers() {
             shared.or_else(|| name.strip_prefix("sem.faketime_sem_"))?.parse().ok()
         });
         if pid.is_some_and(|pid| !process::exists(pid)) {
-            // Left behind it takes a page of memory.
+            // A leftover file occupies a page of memory.
             let _ = fs::remove_file(entry.path());
         }
     }

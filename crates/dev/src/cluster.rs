@@ -1,5 +1,5 @@
-//! The cluster under test: laid out by `synapsedb init`, its agents started as child processes, all of it ended and
-//! removed when the value is dropped; after a failure the data is kept and named.
+//! The cluster under test, laid out by `synapsedb init`, with its agents as child processes. Everything is stopped and
+//! removed on drop; after a failure the data is kept and its path is printed.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,12 +19,12 @@ use crate::ports::PortBase;
 use crate::reaper::Reaper;
 use crate::{place, postgres, shared, template};
 
-/// How long a cluster may take from nothing until every node is ready, beside whatever else the machine does.
+/// How long a new cluster may take until every node is ready, allowing for other load on the machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the nodes may take until they hold the same rows.
 pub const EQUAL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A cluster that is to be made.
+/// The specification of a cluster to create.
 pub(crate) struct Layout {
     binary: Binary,
     nodes: u16,
@@ -35,12 +35,12 @@ impl Layout {
         Self { binary, nodes }
     }
 
-    /// Lays it out in a new directory.
+    /// Lays the cluster out in a new directory.
     pub(crate) fn make(self) -> Result<Cluster> {
         let ports = PortBase::take(self.nodes)?;
         let parent = if self.binary.quick { place::folder() } else { std::env::temp_dir() };
         let folder = tempfile::Builder::new().prefix("synapsedb-test-").tempdir_in(parent)?;
-        // As root the servers run as another user, who has to get through.
+        // Under root, the servers run as another user, who must be able to traverse the directory.
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
         let data = folder.keep();
         let reaper = Arc::new(Reaper::start(&data)?);
@@ -60,7 +60,7 @@ impl Layout {
         let mut arguments =
             vec!["init", "--data", text, "--nodes", &count, "--port-base", &base, "--json"];
         let programs = cluster.data.join("programs");
-        // Where PostgreSQL lies elsewhere, the agents find it, and make every server from nothing.
+        // If PostgreSQL is installed elsewhere, the agents find it and create every server from scratch.
         let copied = self.binary.quick && postgres::programs(None).is_ok();
         if copied {
             arguments.extend(["--bin-dir", programs.to_str().context("a name in UTF-8")?]);
@@ -81,7 +81,7 @@ impl Layout {
 pub struct Cluster {
     binary: Binary,
     nodes: Vec<Node>,
-    /// The highest number that a node was given.
+    /// The highest node number assigned so far.
     last: u16,
     data: PathBuf,
     ports: PortBase,
@@ -104,7 +104,7 @@ impl Cluster {
         self.wait_ready().await;
     }
 
-    /// Waits until all nodes say that they are ready and take the application's sessions.
+    /// Waits until all nodes report that they are ready and accept the application's sessions.
     ///
     /// # Panics
     /// When they do not, with the reason.
@@ -122,7 +122,7 @@ impl Cluster {
     /// The node `number`, from 1.
     ///
     /// # Panics
-    /// When there is none of that number.
+    /// When no node has that number.
     pub fn node(&self, number: u16) -> &Node {
         match self.nodes.iter().find(|node| node.number() == number) {
             Some(node) => node,
@@ -133,7 +133,7 @@ impl Cluster {
     /// Adds a node with `synapsedb node join` and starts its agent. Does not wait until it has caught up.
     ///
     /// # Panics
-    /// When the command fails, with its own words.
+    /// When the command fails, with its error output.
     pub fn join(&mut self, source: Option<u16>) -> u16 {
         self.join_with(source, |_| {})
     }
@@ -141,7 +141,7 @@ impl Cluster {
     /// As [`Cluster::join`]; `configure` changes the configuration of the node before its agent starts.
     ///
     /// # Panics
-    /// When the command fails, with its own words.
+    /// When the command fails, with its error output.
     pub fn join_with(&mut self, source: Option<u16>, configure: impl FnOnce(&Node)) -> u16 {
         let from = source.map(|source| source.to_string());
         let mut arguments = vec!["node", "join", "--timeout", "120"];
@@ -157,10 +157,10 @@ impl Cluster {
         number
     }
 
-    /// Runs a verb of the command line on this cluster and returns what it printed.
+    /// Runs a subcommand on this cluster and returns its output.
     ///
     /// # Panics
-    /// When it fails, with its own words.
+    /// When the command fails, with its error output.
     pub fn command(&self, arguments: &[&str]) -> String {
         let data = self.data.to_string_lossy();
         match self.binary.output(&[arguments, &["--data", &data]].concat()) {
@@ -169,7 +169,7 @@ impl Cluster {
         }
     }
 
-    /// The fixture no longer counts on a node, which has left the cluster; its processes are ended.
+    /// Removes a node that has left the cluster from the fixture, and stops its processes.
     pub fn forget(&mut self, number: u16) {
         self.node(number).end();
         self.nodes.retain(|node| node.number() != number);
@@ -278,17 +278,17 @@ impl Cluster {
         try_eventually(limit, async || digest::compare(&self.nodes).await).await
     }
 
-    /// Stops every agent in order, and with it its server.
+    /// Stops every agent cleanly, and with it its server.
     ///
     /// # Panics
-    /// When one does not stop in time or not in order.
+    /// When an agent does not stop in time or does not stop cleanly.
     pub fn stop(&self) {
         for node in &self.nodes {
             node.stop();
         }
     }
 
-    /// Keeps the data after the end.
+    /// Keeps the data after the cluster is dropped.
     pub fn keep(&self) {
         self.kept.store(true, Ordering::Relaxed);
         self.reaper.keep();

@@ -39,7 +39,7 @@ pub(crate) async fn of_server(server: &Server) -> Result<Digest, String> {
 /// Whether all nodes have the same tables with the same rows.
 ///
 /// # Errors
-/// Which tables differ, with the number of rows and the digest of each side, or why a node does not answer.
+/// Which tables differ, with the number of rows and the digest of each side, or why a node does not respond.
 pub async fn compare(nodes: &[Node]) -> Result<(), String> {
     let Some((first, others)) = nodes.split_first() else { return Ok(()) };
     let expected = take(first).await?;
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shows_what_only_one_side_has() {
+    fn rows_present_on_only_one_side_are_listed() {
         let rows = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let found = row_differences(&rows(&["(1)", "(2)", "(2)"]), &rows(&["(2)", "(3)"]));
         assert_eq!(

@@ -13,7 +13,7 @@ use crate::process::run;
 pub(crate) mod latency;
 pub(crate) mod volume;
 
-/// The file that takes the room.
+/// The file that occupies the free space.
 const FILLER: &str = "filler";
 
 /// A mounted file system of a fixed size; unmounted when dropped.
@@ -23,7 +23,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts `bytes` of memory on `folder`, which keeps its owner. What the folder held is moved onto it.
+    /// Mounts `bytes` of memory on `folder`, which keeps its owner. The directory's contents are moved onto the mount.
     ///
     /// # Errors
     /// When the mount is not allowed, which needs root.
@@ -49,7 +49,7 @@ impl SmallDisk {
         Ok(disk)
     }
 
-    /// Takes all the room but about `left_bytes`.
+    /// Fills the disk except for about `left_bytes`.
     ///
     /// # Errors
     /// When the filler cannot be written for another reason than a full disk.
@@ -74,7 +74,7 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Gives the room back.
+    /// Frees the space again.
     ///
     /// # Errors
     /// When the filler cannot be removed.
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_full_and_has_room_again() -> Result<()> {
+    fn writes_fail_while_the_disk_is_full_and_succeed_after_space_is_freed() -> Result<()> {
         let folder = tempfile::tempdir()?;
         let place = folder.path().join("spool");
         fs::create_dir(&place)?;

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long to wait between two looks at first. Each look may be a connection of its own: who has waited for long waits
-/// a sixth of that time for the next one, so that many who wait take no processor from what they wait for.
+/// The initial interval between two checks. Each check may open a connection, so the interval grows to a sixth of the
+/// time already waited. This keeps many waiters from taking CPU time from the work that they wait for.
 const PAUSE: Duration = Duration::from_millis(40);
 /// The longest pause.
 const LONGEST: Duration = Duration::from_millis(500);
 
-/// Looks until `check` is satisfied. A look that does not answer before the deadline counts as a failed one.
+/// Polls until `check` succeeds. A check that does not return before the deadline counts as failed.
 ///
 /// # Panics
-/// When `deadline` has passed, with `what` was waited for and the reason of the last failed look.
+/// When `deadline` has passed, with `what` and the reason why the last check failed.
 pub async fn eventually(
     what: &str,
     deadline: Duration,
@@ -24,10 +24,10 @@ pub async fn eventually(
     }
 }
 
-/// Looks until `check` is satisfied.
+/// Polls until `check` succeeds.
 ///
 /// # Errors
-/// When `deadline` has passed: the reason of the last failed look.
+/// When `deadline` has passed, with the reason why the last check failed.
 pub async fn try_eventually(
     deadline: Duration,
     mut check: impl AsyncFnMut() -> Result<(), String>,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tells_the_last_reason() {
+    async fn a_timeout_reports_the_last_failure() {
         let mut looks = 0;
         let answer = try_eventually(Duration::from_millis(200), async || {
             looks += 1;
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_look_that_hangs_is_ended() {
+    async fn a_check_that_hangs_times_out() {
         let answer = try_eventually(Duration::from_millis(100), async || {
             std::future::pending::<()>().await;
             Ok(())

@@ -1,8 +1,8 @@
-//! Drops packets, really, by nftables rules: those of a node with its peers, or those of one TCP port.
+//! Drops packets with nftables rules: those between a node and its peers, or those of one TCP port.
 //!
-//! All nodes of a test live on 127.0.0.1, so an address does not tell them apart. What others send to a node is
-//! known by the node's port; what the node itself sends is known by the control group of its agent. The rules stand
-//! in a table of our own, named after this process and the node, and go with it.
+//! All nodes of a test use 127.0.0.1, so addresses do not distinguish them. A node's incoming packets are identified by
+//! its port, and its outgoing packets by the control group of its agent. The rules are in a dedicated table, which is
+//! named after this process and the node, and are removed with that table.
 
 use std::fs;
 use std::io::Write as _;
@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-/// Where version 2 of the control groups may be mounted, beside or below version 1.
+/// Where version 2 of the control groups may be mounted, next to or below version 1.
 const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// Whether packets can be dropped here.
@@ -29,14 +29,14 @@ pub fn available() -> Result<()> {
     Ok(())
 }
 
-/// A control group of one agent, by which its packets are known.
+/// The control group of one agent, which identifies its packets.
 #[derive(Debug)]
 pub struct Group {
     folder: PathBuf,
 }
 
 impl Group {
-    /// Makes the group `name`.
+    /// Creates the group `name`.
     ///
     /// # Errors
     /// Why this machine cannot cut off a node: no root, no nftables, no control groups.
@@ -52,12 +52,12 @@ impl Group {
         Ok(Self { folder })
     }
 
-    /// Where it is.
+    /// The directory of the group.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// The file into which a process writes its number to join.
+    /// The file into which a process writes its PID to join the group.
     pub fn members(&self) -> PathBuf {
         self.folder.join("cgroup.procs")
     }
@@ -76,14 +76,14 @@ impl Drop for Group {
     }
 }
 
-/// A cut: it is repaired when dropped.
+/// A network cut, which is repaired on drop.
 #[derive(Debug)]
 pub struct Cut {
     table: String,
 }
 
 impl Cut {
-    /// Drops all packets from and to a TCP port of this machine: neither end of its connections hears that they ended.
+    /// Drops all packets from and to a TCP port of this machine. Neither end of its connections is notified.
     ///
     /// # Errors
     /// When nft refuses the rules.
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_takes_the_rules() -> Result<()> {
+    fn firewall_rules_are_installed_and_removed() -> Result<()> {
         let name = format!("synapsedb_dev_{}_test", std::process::id());
         let group = match Group::make(&name) {
             Ok(group) => group,

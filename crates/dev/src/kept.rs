@@ -1,4 +1,4 @@
-//! Sessions that are used again: to open one costs a server more than most statements of a test do.
+//! Reusable sessions: opening a session costs a server more than most statements of a test do.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -10,10 +10,10 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::client::{Server, Session};
 
-/// How long a session that was kept may take to show that it still answers.
+/// How long a cached session may take to show that it still responds.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 
-/// They outlive the test that opened them, and so its runtime.
+/// The sessions outlive the test that opened them, and therefore its runtime.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build());
 
@@ -32,7 +32,7 @@ fn pop(place: &Place) -> Option<Session> {
     kept.get_mut(place)?.pop()
 }
 
-/// A session as if it were new: one that was kept, or another one.
+/// Returns a session in its initial state, either cached or new.
 pub(crate) async fn take(server: &Server) -> Result<Session> {
     let place = place(server);
     while let Some(session) = pop(&place) {
@@ -46,7 +46,7 @@ pub(crate) async fn take(server: &Server) -> Result<Session> {
     runtime.spawn(async move { server.try_session().await }).await?
 }
 
-/// Keeps a session, unless it is in a transaction: then it ends, and the transaction with it.
+/// Caches a session, unless it is in a transaction; in that case the session is closed, which ends the transaction.
 pub(crate) async fn put(server: &Server, session: Session) {
     if session.batch_execute("discard all").await.is_ok() {
         let mut kept = KEPT.lock();

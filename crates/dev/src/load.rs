@@ -21,7 +21,7 @@ const ACCOUNTS: &str = include_str!("load_accounts.sql");
 const RECONNECT: Duration = Duration::from_millis(100);
 /// How long a transaction may take before its outcome counts as unknown.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many unexpected rows are named.
+/// How many unexpected rows are reported.
 const NAMED: usize = 10;
 
 /// The load.
@@ -29,7 +29,7 @@ const NAMED: usize = 10;
 pub struct Config {
     /// Writers on every node.
     pub writers: u16,
-    /// Transactions per second of one writer at most; `None` is as fast as the server answers.
+    /// The maximum transactions per second of one writer; `None` is unlimited.
     pub rate_per_s: Option<f64>,
 }
 
@@ -39,17 +39,17 @@ impl Default for Config {
     }
 }
 
-/// Who writes: the node it writes on and its number there.
+/// Identifies a writer by its node and its number on that node.
 pub type Writer = (u16, u16);
 
 /// What a writer knows of its transactions. Transaction `n` inserts the row `n` and moves the balance by its delta.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
-    /// Acknowledged: it must be there, once.
+    /// Acknowledged: the row must exist exactly once.
     pub acknowledged: Vec<i64>,
-    /// The connection was lost before the answer: it may be there, once.
+    /// The connection was lost before the response: the row may exist, at most once.
     pub ambiguous: Vec<i64>,
-    /// The server said no: it must not be there.
+    /// The server refused the transaction: the row must not exist.
     pub refused: Vec<i64>,
 }
 
@@ -60,7 +60,7 @@ pub struct Load {
     acknowledged: Arc<AtomicU64>,
 }
 
-/// Makes the tables of the load on node 1 and waits until every node has them with the accounts.
+/// Creates the tables of the load on node 1 and waits until every node has them, including the accounts.
 ///
 /// # Panics
 /// When they do not arrive.
@@ -183,7 +183,7 @@ impl Task {
         match tokio::time::timeout(TRANSACTION_TIMEOUT, session.batch_execute(&sql)).await {
             Ok(Ok(())) => Outcome::Acknowledged,
             Ok(Err(error)) => match error.as_db_error() {
-                // FATAL ends a session, perhaps between the commit and its answer.
+                // FATAL ends a session, possibly between the commit and its response.
                 Some(said) if said.severity() == "ERROR" => {
                     tracing::debug!("node {node} refused {number}: {}", words(&error));
                     Outcome::Refused
@@ -195,11 +195,11 @@ impl Task {
     }
 }
 
-/// Compares what node `number` holds with the accounts of the writers: every acknowledged row once, none that was
-/// refused, and balances that are the sums of the rows (each transaction is there whole).
+/// Compares the rows of node `number` with the writers' accounts: every acknowledged row exists once, no refused row
+/// exists, and the balances equal the sums of the rows (each transaction is complete).
 ///
 /// # Errors
-/// Which rows are missing or too many, or which balance is wrong.
+/// Which rows are missing or surplus, or which balance is wrong.
 pub async fn verify(
     cluster: &Cluster,
     number: u16,
@@ -260,13 +260,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ambiguous_row_may_be_there_or_not() {
+    fn an_ambiguous_row_may_be_present_or_absent() {
         let account = Account { acknowledged: vec![1, 2], ambiguous: vec![3, 4], refused: vec![5] };
         assert!(faults(&account, BTreeMap::from([(1, 1), (2, 1), (3, 1)])).is_empty());
     }
 
     #[test]
-    fn lost_doubled_and_surplus_rows_are_found() {
+    fn lost_duplicate_and_surplus_rows_are_detected() {
         let account = Account { acknowledged: vec![1, 2], ambiguous: vec![3], refused: vec![5] };
         let found = faults(&account, BTreeMap::from([(2, 2), (3, 2), (5, 1)]));
         assert_eq!(

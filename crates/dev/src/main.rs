@@ -336,7 +336,7 @@ fn sim_failover(seed: u64, seeds: Option<u64>, nodes: u16) -> Result<()> {
     Ok(())
 }
 
-/// The release build of the binary, made now unless the environment names another one.
+/// The release build of the binary, which is built now unless the environment names another binary.
 fn release_binary() -> Result<Binary> {
     if std::env::var_os("SYNAPSEDB_BIN").is_none() {
         cargo(&["build", "--release", "--package", "synapsedb"])?;

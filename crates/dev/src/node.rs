@@ -1,4 +1,4 @@
-//! One node of a cluster under test: its agent is a child process, its PostgreSQL server the agent's business.
+//! One node of a cluster under test: its agent is a child process, and manages the PostgreSQL server.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -31,9 +31,9 @@ pub use frozen::Frozen;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a killed process may take to vanish.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an HTTP answer may take.
+/// How long an HTTP response may take.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a request whose answer is required is sent. One can time out while other tests saturate the machine.
+/// How often a request that must succeed is sent. A request can time out while other tests saturate the machine.
 const HTTP_ATTEMPTS: usize = 3;
 /// How many lines of a log are shown in a failure.
 const LOG_LINES: usize = 30;
@@ -130,7 +130,7 @@ impl Node {
         self.server.sql(sql).await;
     }
 
-    /// Its PostgreSQL server for the role of its agent, which may do everything.
+    /// Its PostgreSQL server, accessed with the agent's role, which has all privileges.
     ///
     /// # Panics
     /// When the agent's password cannot be read.
@@ -183,7 +183,7 @@ impl Node {
         use std::os::unix::process::CommandExt as _;
         let config = self.folder.join("agent.toml");
         let mut command = match &self.group {
-            // The shell joins the control group and becomes the agent: the number stays the same.
+            // The shell joins the control group and executes the agent, so the PID stays the same.
             Ok(group) => {
                 let mut shell = Command::new("sh");
                 let script = "echo $$ > \"$0\" && exec \"$@\"";
@@ -220,7 +220,7 @@ impl Node {
     /// Starts the agent, which must refuse to run, and returns what it wrote to its log.
     ///
     /// # Panics
-    /// When it still runs after `limit`, or ends as if all were well.
+    /// When the agent still runs after `limit`, or exits successfully.
     pub fn refuses_to_start(&self, limit: Duration) -> String {
         let before = self.log().len();
         self.start();
@@ -239,7 +239,7 @@ impl Node {
     /// Asks the agent to stop, which stops its server too, and waits for it.
     ///
     /// # Panics
-    /// When it has not stopped in time or not in order.
+    /// When the agent does not stop in time or does not stop cleanly.
     pub fn stop(&self) {
         let Some(mut child) = self.agent.lock().take() else { return };
         process::send(child.id(), Signal::CONT);
@@ -260,7 +260,7 @@ impl Node {
         );
     }
 
-    /// Kills the agent (SIGKILL); its server lives on.
+    /// Kills the agent (SIGKILL); its server keeps running.
     pub fn kill_agent(&self) {
         if let Some(mut child) = self.agent.lock().take() {
             let _ = child.kill();
@@ -281,7 +281,7 @@ impl Node {
         assert!(process::wait_gone(pid, KILL_TIMEOUT), "postmaster {pid} outlived SIGKILL");
     }
 
-    /// Shuts the PostgreSQL server down as an administrator would (fast), behind the agent's back.
+    /// Shuts the PostgreSQL server down as an administrator would (fast), without informing the agent.
     ///
     /// # Panics
     /// When no server runs, or it has not ended after `limit`.
@@ -291,7 +291,7 @@ impl Node {
         assert!(process::wait_gone(pid, limit), "postmaster {pid} does not shut down");
     }
 
-    /// Stops the agent's time (SIGSTOP): its connections stay open and nobody answers on them.
+    /// Pauses the agent (SIGSTOP): its connections stay open, but it does not respond.
     ///
     /// # Panics
     /// When it does not run.
@@ -320,7 +320,7 @@ impl Node {
         .await;
     }
 
-    /// Lets a paused agent go on.
+    /// Resumes a paused agent.
     pub fn resume(&self) {
         self.signal(Signal::CONT);
     }
@@ -353,14 +353,14 @@ impl Node {
         self.agent_memory().now_bytes
     }
 
-    /// Makes the peak of [`Node::agent_memory`] start again.
+    /// Resets the peak of [`Node::agent_memory`].
     pub fn reset_memory_peak(&self) {
         if let Some(pid) = self.agent_pid() {
             process::reset_peak(pid);
         }
     }
 
-    /// Whether the agent has ended by itself, and how.
+    /// Whether the agent has exited on its own, and how.
     pub fn ended(&self) -> Option<String> {
         match self.agent.lock().as_mut()?.try_wait() {
             Ok(Some(status)) => Some(status.to_string()),
@@ -380,10 +380,10 @@ impl Node {
         format!("http://127.0.0.1:{}{path}", self.http_base + offset)
     }
 
-    /// Asks an HTTP port and returns the status and the text of the answer.
+    /// Sends a request to an HTTP port, and returns the status and the body of the response.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// When there is no response.
     pub async fn try_http(&self, port: HttpPort, path: &str) -> Result<(u16, String)> {
         let url = self.url(port, path);
         tokio::task::spawn_blocking(move || get(&url)).await.context("ask over HTTP")?
@@ -399,10 +399,10 @@ impl Node {
         self.try_http(port, path).await
     }
 
-    /// Asks an HTTP port for JSON.
+    /// Requests JSON from an HTTP port.
     ///
     /// # Panics
-    /// When the answer is not a JSON document with status 200.
+    /// When the response is not a JSON document with status 200.
     pub async fn http(&self, port: HttpPort, path: &str) -> serde_json::Value {
         let answer = self.persistent_http(port, path).await.and_then(|(status, text)| {
             if status != 200 {
@@ -419,7 +419,7 @@ impl Node {
     /// One value of `/metrics`: the sum over the label sets of `name` that contain `labels`; 0 when there is none.
     ///
     /// # Panics
-    /// When there is no answer.
+    /// When there is no response.
     pub async fn metric(&self, name: &str, labels: &str) -> f64 {
         let text = match self.persistent_http(HttpPort::Raft, "/metrics").await {
             Ok((_, text)) => text,
@@ -480,7 +480,7 @@ impl Node {
         self.folder.join("pgdata")
     }
 
-    /// Ends what is left of the node: the agent in order if it can, then its server.
+    /// Stops the node's remaining processes: the agent, cleanly if possible, and then its server.
     pub(crate) fn end(&self) {
         self.rejoin();
         if let Some(mut child) = self.agent.lock().take() {
@@ -504,8 +504,8 @@ impl Node {
         }
     }
 
-    /// Ends what is left of the node as a loss of power does, for data that nobody looks at any more. Its server is
-    /// gone after [`Node::wait_ended`].
+    /// Kills the node's remaining processes as a power loss would, for data that is no longer needed. Its server has
+    /// exited after [`Node::wait_ended`].
     pub(crate) fn end_at_once(&self) {
         self.rejoin();
         self.kill_agent();
@@ -514,7 +514,7 @@ impl Node {
         }
     }
 
-    /// Waits for the end of a server that was told to end.
+    /// Waits for the exit of a server that was signaled to stop.
     pub(crate) fn wait_ended(&self) {
         let end = Instant::now() + KILL_TIMEOUT;
         while let Some(pid) = process::postmaster(&self.pgdata()) {

@@ -14,7 +14,7 @@ const FIRST: u16 = 20_000;
 const STEP: u16 = 150;
 /// How many bases there are.
 const COUNT: u16 = 80;
-/// Where the data of earlier releases has its ports (`it/released.rs`), which its files name.
+/// The ports that are recorded in the data files of earlier releases (`it/released.rs`).
 const RELEASED: std::ops::Range<u16> = 25_000..25_100;
 
 /// A port base of our own: the ports of one cluster follow from it, as in `synapsedb up --port-base`.
@@ -29,11 +29,11 @@ impl PortBase {
     /// Takes a base whose ports for `nodes` nodes are all free on 127.0.0.1.
     ///
     /// # Errors
-    /// When there is none, or when the folder of the lock files cannot be made.
+    /// When no base is free, or the directory of the lock files cannot be created.
     pub fn take(nodes: u16) -> Result<Self> {
         turns::take();
-        // Users have folders of their own: one could not open the other's locks. Between users, the look at the
-        // ports themselves decides.
+        // Each user has a separate directory, because users cannot open each other's locks. Between users, only the
+        // check of the ports themselves prevents a collision.
         let user = rustix::process::getuid().as_raw();
         let folder = std::env::temp_dir().join(format!("synapsedb-ports-{user}"));
         fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
@@ -89,7 +89,7 @@ impl PortBase {
     }
 }
 
-/// All bases that may be given, in the order in which they are tried.
+/// All bases that may be allocated, in the order in which they are tried.
 fn bases(start: u16) -> impl Iterator<Item = u16> {
     let free = |base: &u16| base + STEP <= RELEASED.start || *base >= RELEASED.end;
     (0..COUNT).map(move |number| FIRST + (start + number) % COUNT * STEP).filter(free)
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_held_base_is_not_given_again() -> Result<()> {
+    fn a_reserved_port_base_is_not_allocated_again() -> Result<()> {
         let one = PortBase::take(3)?;
         let two = PortBase::take(3)?;
         assert!(one.get().abs_diff(two.get()) >= STEP);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_of_released_data_are_not_given() {
+    fn ports_used_by_data_of_earlier_releases_are_not_allocated() {
         assert_eq!(bases(7).count(), usize::from(COUNT) - 1);
         for base in bases(7) {
             assert!((base..base + STEP).all(|port| !RELEASED.contains(&port)), "{base}");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_seen() -> Result<()> {
+    fn a_port_in_use_is_detected() -> Result<()> {
         let base = PortBase::take(3)?;
         let _taken = TcpListener::bind(("127.0.0.1", base.postgres(2)))?;
         assert!(!all_free(base.get(), 3));

@@ -1,4 +1,4 @@
-//! A PostgreSQL server of a test's own, run by nobody else: to attach an agent to, or to measure beside.
+//! A standalone PostgreSQL server that a test manages itself, to attach an agent to or to use as a baseline.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -26,7 +26,7 @@ pub(crate) const OS_USER: &str = "postgres";
 const HOST_RULES: &str =
     "local all all scram-sha-256\nhost all,replication all all scram-sha-256\n";
 
-/// A running server; ended and removed when dropped.
+/// A running server, which is stopped and removed on drop.
 pub struct Postgres {
     server: Server,
     address: String,
@@ -35,7 +35,7 @@ pub struct Postgres {
     reaper: Reaper,
 }
 
-/// Where the programs of a PostgreSQL server are: the newest installed version, or that of `version`.
+/// The directory of the PostgreSQL binaries: of the newest installed version, or of `version`.
 ///
 /// # Errors
 /// When none is installed where the distributions put it.
@@ -64,11 +64,11 @@ pub fn major_version(programs: &Path) -> Result<u16> {
 }
 
 impl Postgres {
-    /// Makes a server with these lines in its configuration and starts it on a free port. Its superuser is
-    /// `postgres` with the password `password`.
+    /// Creates a server with these lines in its configuration and starts it on a free port. Its superuser is `postgres`
+    /// with the password `password`.
     ///
     /// # Errors
-    /// When it cannot be made, or does not take sessions in time.
+    /// When the server cannot be created, or does not accept connections in time.
     pub async fn start(
         name: &str,
         programs: &Path,
@@ -175,12 +175,12 @@ impl Postgres {
         bail!("{} does not take sessions: {reason}\n{}", self.server.name, self.log())
     }
 
-    /// What the server has written so far.
+    /// The server's log so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("postgres.log")).unwrap_or_default()
     }
 
-    /// Where it takes SQL, as its superuser.
+    /// The connection parameters of its superuser.
     pub fn server(&self) -> &Server {
         &self.server
     }
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_starts_answers_and_is_gone() -> Result<()> {
+    async fn a_server_starts_runs_queries_and_is_removed_on_drop() -> Result<()> {
         let server = Postgres::start("a server", &programs(None)?, "fsync = off", "secret").await?;
         server.server().sql("create table t (a int); insert into t values (1), (null)").await;
         assert_eq!(server.server().rows("select a, 'x' from t order by a").await, ["1|x", "|x"]);

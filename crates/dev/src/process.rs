@@ -1,4 +1,4 @@
-//! Child processes of the fixture and what the kernel tells of a process: only those started here are ever ended.
+//! Child processes of the fixture and the kernel's information about them. Only processes started here are killed.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-/// How often a process that should end is looked at.
+/// How often a process that should exit is polled.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long a thread may take to come out of the kernel and stop.
 const STOPPED_WITHIN: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Sends `signal` to the process `pid`; a process that is gone already is no error.
+/// Sends `signal` to the process `pid`; a process that has already exited is not an error.
 pub fn send(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         // Fails only when the process is gone, or is not ours: the caller then sees it still running.
@@ -29,14 +29,14 @@ pub fn send(pid: u32, signal: Signal) {
     }
 }
 
-/// Stops the time of a process: when this returns, none of its threads runs any more. The signal alone lets them go on
-/// until the kernel has woken one of them, which takes a while on a busy machine.
+/// Pauses a process, and returns once all its threads have stopped. After the signal alone, they keep running until the
+/// kernel has woken one of them, which takes a while on a busy machine.
 pub fn pause(pid: u32) {
     send(pid, Signal::STOP);
     let stands = |thread: &std::path::Path| {
         // A thread that has ended meanwhile does not run either.
         let stat = std::fs::read_to_string(thread.join("stat")).unwrap_or_default();
-        // The name before it may hold anything.
+        // The preceding name may contain any character.
         stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['T', 't', 'Z', 'X']))
     };
     let end = Instant::now() + STOPPED_WITHIN;
@@ -58,7 +58,7 @@ pub fn exists(pid: u32) -> bool {
         .is_some_and(|pid| test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
 }
 
-/// Waits at most `limit` until `pid` is gone and says whether it is.
+/// Waits at most `limit` until `pid` has exited, and returns whether it has.
 pub fn wait_gone(pid: u32, limit: Duration) -> bool {
     let end = Instant::now() + limit;
     while exists(pid) {
@@ -70,7 +70,7 @@ pub fn wait_gone(pid: u32, limit: Duration) -> bool {
     true
 }
 
-/// Waits at most `limit` for the end of a child.
+/// Waits at most `limit` for a child to exit.
 pub fn wait_exit(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
     let end = Instant::now() + limit;
     loop {
@@ -82,8 +82,8 @@ pub fn wait_exit(child: &mut Child, limit: Duration) -> Option<ExitStatus> {
     }
 }
 
-/// The postmaster of a data directory, when it runs: its pid stands in the first line of `postmaster.pid`, and its
-/// working directory proves that the number has not been given to another process since.
+/// The running postmaster of a data directory. Its PID is the first line of `postmaster.pid`, and its working directory
+/// proves that the PID has not been reused by another process.
 pub fn postmaster(pgdata: &Path) -> Option<u32> {
     let text = fs::read_to_string(pgdata.join("postmaster.pid")).ok()?;
     let pid: u32 = text.lines().next()?.trim().parse().ok()?;
@@ -111,9 +111,9 @@ pub fn memory(pid: u32) -> Option<Memory> {
     Some(Memory { now_bytes: field("VmRSS:")?, peak_bytes: field("VmHWM:")? })
 }
 
-/// Makes the peak of the process `pid` start again from what is resident now.
+/// Resets the peak of the process `pid` to its current resident size.
 pub fn reset_peak(pid: u32) {
-    // Without the right to it the peak is that of the whole life, which is never less.
+    // Without the permission, the peak covers the whole lifetime of the process, which is never less.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_its_own_memory() {
+    fn memory_usage_of_the_current_process_is_reported() {
         let memory = memory(std::process::id());
         assert!(memory.is_some_and(
             |memory| memory.now_bytes > 0 && memory.peak_bytes >= memory.now_bytes / 2
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn sees_a_child_end() -> std::io::Result<()> {
+    fn the_exit_of_a_child_process_is_detected() -> std::io::Result<()> {
         let mut child = std::process::Command::new("sleep").arg("60").spawn()?;
         assert!(exists(child.id()));
         send(child.id(), Signal::TERM);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_postmaster_pid_is_nobody() -> std::io::Result<()> {
+    fn a_stale_postmaster_pid_file_is_ignored() -> std::io::Result<()> {
         let folder = tempfile::tempdir()?;
         fs::write(folder.path().join("postmaster.pid"), format!("{}\n", std::process::id()))?;
         assert_eq!(postmaster(folder.path()), None);

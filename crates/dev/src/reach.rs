@@ -1,4 +1,4 @@
-//! Which tests a change can reach, so that they run first, and the runs of cargo that are all tests.
+//! Finds the tests that a change can affect, so that they run first, and the cargo commands that run all tests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,15 +7,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-/// Where the cluster tests are, one module per component or promise.
+/// The directory of the cluster tests, with one module per component or guarantee.
 const CLUSTER_TESTS: &str = "crates/node/tests/it";
-/// How many cluster tests are begun: the fixture lets them run as the machine can bear it.
+/// How many cluster tests are started; the fixture limits how many of them run, according to the machine's capacity.
 const THREADS: &str = "--test-threads=32";
 
 /// The files below `root` that differ from where this branch left `main`, or from the last commit on it.
 ///
 /// # Errors
-/// When this is no work tree of git.
+/// When this is not a git work tree.
 pub fn changed(root: &Path) -> Result<Vec<String>> {
     let git = |arguments: &[&str]| -> Result<Vec<String>> {
         let output =
@@ -32,7 +32,7 @@ pub fn changed(root: &Path) -> Result<Vec<String>> {
     Ok(files)
 }
 
-/// The tests that are reached, by modules.
+/// The affected tests, by module.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Reached {
     /// Modules of the sources: tests in them, in whatever crate.
@@ -41,7 +41,7 @@ pub struct Reached {
     pub cluster: BTreeSet<String>,
 }
 
-/// What the changed `files` reach: the tests of their own modules, and the cluster tests that name these.
+/// The tests that the changed `files` affect: those of their own modules, and the cluster tests that name the modules.
 ///
 /// # Errors
 /// When the cluster tests below `root` cannot be read.
@@ -74,7 +74,7 @@ pub fn reached(root: &Path, files: &[String]) -> Result<Reached> {
     Ok(reached)
 }
 
-/// The runs of cargo, one after the other, that are all tests: first those that are reached.
+/// The sequence of cargo commands that runs all tests, starting with the affected tests.
 pub fn runs(reached: &Reached, nextest: bool) -> Vec<Vec<String>> {
     let mut runs = Vec::new();
     if !reached.sources.is_empty() {
@@ -115,7 +115,7 @@ fn cluster_run(modules: &BTreeSet<String>, these: bool) -> Vec<String> {
     run.map(str::to_owned).into_iter().chain(chosen(modules, these)).collect()
 }
 
-/// The arguments by which the test runner of Rust takes the tests of `modules`, or all others.
+/// The arguments that make Rust's test runner select the tests of `modules`, or all other tests.
 fn chosen(modules: &BTreeSet<String>, these: bool) -> Vec<String> {
     let names = modules.iter().map(|module| format!("{module}::"));
     if these {
@@ -148,7 +148,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_reaches_its_module_and_the_cluster_tests_that_name_it() -> Result<()> {
+    fn a_changed_file_selects_its_module_and_the_cluster_tests_that_name_the_module() -> Result<()>
+    {
         let root = tempfile::tempdir()?;
         let tests = root.path().join(CLUSTER_TESTS);
         fs::create_dir_all(tests.join("outcome"))?;
@@ -183,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_change_nothing_comes_first() {
+    fn no_tests_are_prioritized_without_a_change() {
         let runs = runs(&Reached::default(), false);
         assert_eq!(runs.len(), 3);
         assert!(runs.iter().flatten().all(|argument| argument != "--skip"));

@@ -1,7 +1,7 @@
-//! Ends what a test has started when the test process ends without having done so: a panic, Ctrl-C, SIGKILL.
+//! Kills a test's processes if the test process exits without doing so: after a panic, Ctrl-C or SIGKILL.
 //!
-//! A small shell process of its own group reads from a pipe whose other end only this process holds; the end of the
-//! pipe is the end of this process. Destructors and exit handlers do not run in all those cases, the kernel does.
+//! A small shell process in its own group reads from a pipe whose other end only this process holds, so end of file
+//! means that this process has exited. This also works where destructors and exit handlers do not run.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -11,17 +11,17 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 
-/// What the process does: wait for the end of its input, then end what was named.
+/// The reaper's script: it waits for the end of its input, and then kills the registered processes.
 const SCRIPT: &str = include_str!("reaper.sh");
 
-/// The process that outlives us.
+/// The process that outlives the test process.
 #[derive(Debug)]
 pub struct Reaper {
     child: Mutex<Option<(Child, ChildStdin)>>,
 }
 
 impl Reaper {
-    /// Starts it for the cluster of the directory `data`.
+    /// Starts the reaper for the cluster in the directory `data`.
     ///
     /// # Errors
     /// When no shell can be started.
@@ -46,17 +46,17 @@ impl Reaper {
         self.tell(&format!("agent {pid}"));
     }
 
-    /// An agent has ended and its number may be given to others.
+    /// An agent has exited, and its PID may be reused.
     pub fn ended(&self, pid: u32) {
         self.tell(&format!("gone {pid}"));
     }
 
-    /// An nftables table is about to be made.
+    /// An nftables table is about to be created.
     pub fn table(&self, name: &str) {
         self.tell(&format!("table {name}"));
     }
 
-    /// A control group was made.
+    /// A control group was created.
     pub fn group(&self, folder: &Path) {
         self.tell(&format!("group {}", folder.display()));
     }
@@ -71,12 +71,12 @@ impl Reaper {
         self.tell(&format!("directory {}", directory.display()));
     }
 
-    /// The data is to be kept for a look.
+    /// Keeps the data for inspection.
     pub fn keep(&self) {
         self.tell("keep");
     }
 
-    /// Everything has been ended in order: nothing is left to do.
+    /// Everything has been stopped cleanly, so nothing is left to do.
     pub fn finish(&self) {
         self.tell("done");
         self.clean_up();
@@ -94,7 +94,7 @@ impl Reaper {
     fn tell(&self, line: &str) {
         let mut child = self.child.lock();
         if let Some((_, pipe)) = child.as_mut() {
-            // Without its reaper a test is only less tidy when it is killed.
+            // Without its reaper, a test merely leaves processes and data behind if it is killed.
             let _ = writeln!(pipe, "{line}");
         }
     }
@@ -104,9 +104,9 @@ impl Reaper {
 mod tests {
     use super::*;
 
-    /// What happens when the test process dies: nobody says that all is done, the pipe just ends.
+    /// When the test process dies, the pipe closes without a completion message.
     #[test]
-    fn the_end_of_the_pipe_ends_the_processes_and_removes_the_data() -> Result<()> {
+    fn closing_the_pipe_kills_the_processes_and_removes_the_data() -> Result<()> {
         let folder = tempfile::tempdir()?.keep();
         let reaper = Reaper::start(&folder)?;
         let (mut agent, mut ended) = (sleeper()?, sleeper()?);

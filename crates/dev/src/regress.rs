@@ -1,7 +1,7 @@
 //! PostgreSQL's own regression tests through the router, compared with the same tests on a direct connection.
 //!
-//! What a test prints depends on the build of the server, so nothing is compared with the files that PostgreSQL ships:
-//! the measure is a direct connection to an equal, fresh node.
+//! A test's output depends on the build of the server, so it is not compared with the files that PostgreSQL ships. The
+//! baseline is a direct connection to an identical, fresh node.
 
 use std::path::Path;
 
@@ -13,9 +13,9 @@ use suite::Printed;
 
 pub mod suite;
 
-/// Makes the database as PostgreSQL's own program would.
+/// Creates the database as `pg_regress` would.
 const DATABASE: &str = include_str!("regress/database.sql");
-/// Server connections of a pool: more than a group of tests that run at once.
+/// Server connections of a pool: more than the number of tests that run concurrently in a group.
 const POOL_SIZE: i64 = 40;
 
 /// What to run.

@@ -1,6 +1,6 @@
-//! Stores that speak like S3. The one in this process has directories for buckets, and is as awkward as a store may be:
-//! it answers late, lists one name a page, refuses conditional writes and bulk deletion, and requires checksums as with
-//! Object Lock. The other one is moto.
+//! S3-compatible stores. The in-process store keeps buckets in directories, and is as inconvenient as a store may be:
+//! it responds slowly, lists one name per page, refuses conditional writes and bulk deletion, and requires checksums as
+//! with Object Lock. The other store is moto.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -28,16 +28,16 @@ use tokio::task::JoinHandle;
 use crate::eventually;
 use crate::ports::PortBase;
 
-/// The key id and the secret key that it takes.
+/// The key ID and the secret key that the store accepts.
 pub const KEY: (&str, &str) = ("synapsedb-dev", "a secret of the tests");
 
 /// The only session token that belongs to [`KEY`].
 const SESSION_TOKEN: &str = "session";
 
-/// How late every answer is.
+/// The delay of every response.
 const LATE: Duration = Duration::from_millis(30);
 
-/// A running store; gone when dropped.
+/// A running store, which is stopped on drop.
 pub struct S3 {
     address: SocketAddr,
     faults: Arc<Faults>,
@@ -67,7 +67,7 @@ impl Drop for S3 {
 }
 
 impl S3 {
-    /// Starts one with these buckets below a directory.
+    /// Starts a store with these buckets below a directory.
     ///
     /// # Errors
     /// The directory or the port cannot be used.
@@ -90,7 +90,7 @@ impl S3 {
                     let answer = hyper::service::service_fn(move |request| {
                         answer(service.clone(), faults.clone(), request)
                     });
-                    // A client that has gone is no error.
+                    // A client that has disconnected is not an error.
                     let _ = Builder::new(TokioExecutor::new())
                         .serve_connection(TokioIo::new(socket), answer)
                         .await;
@@ -100,7 +100,7 @@ impl S3 {
         Ok(Self { address, faults, serving })
     }
 
-    /// What clients take for its address.
+    /// The address to which clients connect.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
@@ -110,7 +110,7 @@ impl S3 {
         *self.faults.uploads.lock().expect("no holder panics") = fault;
     }
 
-    /// Answers so many requests with an error that passes, as a busy store does.
+    /// Fails this number of requests with a transient error, as a busy store does.
     pub fn fail(&self, requests: u32) {
         self.faults.requests.store(requests, Ordering::SeqCst);
     }
@@ -206,7 +206,7 @@ pub async fn mock_instance_metadata() -> Result<(String, Arc<AtomicU32>)> {
     Ok((url, requests))
 }
 
-/// A running `moto_server`; gone when dropped.
+/// A running `moto_server`, which is stopped on drop.
 pub struct Moto {
     endpoint: String,
     _process: tokio::process::Child,
@@ -237,7 +237,7 @@ impl Moto {
         Ok(Some(Self { endpoint, _process: process, _ports: ports }))
     }
 
-    /// What clients take for its address.
+    /// The address to which clients connect.
     pub fn endpoint(&self) -> &str {
         &self.endpoint
     }

@@ -1,4 +1,4 @@
-//! Clusters that the tests of one module share, since three servers cost seconds to make.
+//! Clusters that the tests of one module share, because creating three servers takes seconds.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,27 +10,27 @@ use tokio::sync::{Mutex as Turn, MutexGuard};
 
 use crate::{Binary, Cluster, turns};
 
-/// How long nobody has used a shared cluster that is ended when another cluster starts: three idle nodes of a debug
-/// build take a fifth of a core, and by the end of a run the tests of most modules are over.
+/// A shared cluster that has been idle this long is stopped when another cluster starts: three idle nodes of a debug
+/// build use a fifth of a core, and towards the end of a run the tests of most modules are over.
 const IDLE: Duration = Duration::from_secs(20);
 
-/// All that have been made in this process.
+/// All shared clusters that this process has created.
 static MADE: Mutex<Vec<&'static Shared>> = Mutex::new(Vec::new());
 
-/// A cluster that several tests use. It is made for the first that asks, ended when it has been idle while another
-/// cluster starts, and made again when somebody asks after all; else the [`Reaper`](crate::reaper::Reaper) ends it with
-/// the test process.
+/// A cluster that several tests use. It is created on first use, stopped if it is idle when another cluster starts, and
+/// re-created if it is needed again. Otherwise the [`Reaper`](crate::reaper::Reaper) stops it when the test process
+/// exits.
 pub struct Shared {
     cell: Turn<Option<Arc<Lent>>>,
     /// Held by the test that uses the cluster [exclusively](Shared::exclusive).
     user: Turn<()>,
 }
 
-/// A cluster, and when it was last given back.
+/// A cluster, and when it was last released.
 struct Lent {
     cluster: Cluster,
     returned: Mutex<Instant>,
-    /// A test has failed on it: whoever comes next gets another one, or fails because of that test.
+    /// A test has failed on the cluster: the next test must get a new cluster, or it would fail as a consequence.
     is_spoilt: AtomicBool,
 }
 
@@ -97,7 +97,7 @@ impl Shared {
         nodes: u16,
         configure: impl FnOnce(&Cluster),
     ) -> Borrowed {
-        // Before the cell is locked: who makes the cluster must not wait for somebody who waits for it.
+        // This precedes the lock on the cell: the creator of the cluster must not wait for a test that waits for it.
         turns::take();
         let mut turn = self.cell.lock().await;
         if let Some(lent) = turn.as_ref().filter(|lent| !lent.is_spoilt.load(Ordering::Relaxed)) {
@@ -116,19 +116,19 @@ impl Shared {
         Borrowed(lent)
     }
 
-    /// Ends the cluster if nobody has used it for a while.
+    /// Stops the cluster if it has been idle for a while.
     fn end_if_idle(&self) {
-        // Somebody who makes it or asks for it just now uses it.
+        // A cluster that is being created or requested is in use.
         let Ok(mut turn) = self.cell.try_lock() else { return };
         let idle = |lent: &mut Arc<Lent>| {
-            // The count of one is the cell's own: nobody has it borrowed.
+            // A count of one is the cell's own reference, so no test has borrowed the cluster.
             Arc::strong_count(lent) == 1 && lent.returned.lock().elapsed() >= IDLE
         };
         drop(turn.take_if(idle));
     }
 }
 
-/// Ends the shared clusters that nobody has used for a while.
+/// Stops the shared clusters that have been idle for a while.
 pub(crate) fn end_idle() {
     let made = MADE.lock().clone();
     made.into_iter().for_each(Shared::end_if_idle);
@@ -150,7 +150,7 @@ impl Deref for Exclusive {
     }
 }
 
-/// A shared cluster in the hands of one test: if that test fails, the data is kept.
+/// A shared cluster that one test has borrowed. If that test fails, the data is kept.
 pub struct Borrowed(Arc<Lent>);
 
 impl Deref for Borrowed {

@@ -1,8 +1,8 @@
-//! Data directories of PostgreSQL that are made once and copied for every cluster: `initdb` takes seconds, and a run of
-//! all tests makes hundreds of servers.
+//! PostgreSQL data directories that are created once and copied for every cluster: `initdb` takes seconds, and a full
+//! test run creates hundreds of servers.
 //!
-//! The agents make their servers as ever, but find a script in the place of `initdb`. It keeps what the real one has
-//! made, for each version, arguments and node: the nodes of a cluster differ in their system identifiers.
+//! The agents create their servers as usual, but run a script instead of `initdb`. The script caches the real program's
+//! output per version, arguments and node, because the nodes of a cluster need different system identifiers.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::node::Node;
 use crate::postgres::{self, OS_USER};
 
-/// What stands in for `initdb`.
+/// The script that replaces `initdb`.
 const SCRIPT: &str = include_str!("initdb.sh");
 
 /// Gives a node that was not started yet the password that goes with the copied data. Its verifier has one iteration,
@@ -49,15 +49,15 @@ pub(crate) fn add_database(programs: &Path, nodes: &[Node], schema: &str) -> Res
     Ok(fs::write(programs.join("template.sql"), script)?)
 }
 
-/// Where the programs are that the cluster of a node uses, if it copies its data.
+/// The directory of the binaries that a node's cluster uses, if it copies its data.
 pub(crate) fn programs_of(node: &Path) -> PathBuf {
     node.with_file_name("programs")
 }
 
-/// Makes `folder` with PostgreSQL's programs, of which `initdb` copies what it has made before.
+/// Creates `folder` with PostgreSQL's binaries, among which `initdb` copies its cached output.
 ///
 /// # Errors
-/// When there are none where the distributions put them, or `folder` cannot be made.
+/// When no binaries exist where distributions install them, or `folder` cannot be created.
 pub(crate) fn programs(folder: &Path) -> Result<()> {
     let real = postgres::programs(None)?;
     fs::create_dir(folder).with_context(|| format!("make {}", folder.display()))?;
@@ -73,11 +73,11 @@ pub(crate) fn programs(folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// `initdb` that copies what it has made before, for servers beside clusters. It wants `--pgdata` and `--pwfile`;
-/// servers in folders of the same name get the same system identifier.
+/// An `initdb` that copies its cached output, for servers outside clusters. It requires `--pgdata` and `--pwfile`;
+/// servers in directories of the same name get the same system identifier.
 ///
 /// # Errors
-/// When there is none where the distributions put it.
+/// When no `initdb` exists where distributions install it.
 pub fn initdb() -> Result<Command> {
     let mut command = postgres::as_user(Path::new("sh"));
     command.arg("-c").arg(script(&postgres::programs(None)?)?).arg("initdb");
@@ -89,7 +89,7 @@ fn script(programs: &Path) -> Result<String> {
     Ok(script.replace("@TEMPLATES@", &templates()?.display().to_string()))
 }
 
-/// Where the made data is kept: in a folder of the user that runs the servers.
+/// Where the templates are stored: in a directory of the user that runs the servers.
 fn templates() -> Result<PathBuf> {
     let user = rustix::process::getuid();
     let folder = std::env::temp_dir().join(format!("synapsedb-templates-{}", user.as_raw()));
@@ -108,7 +108,7 @@ fn templates() -> Result<PathBuf> {
 mod tests {
     use super::*;
 
-    /// The system identifier is the first that a control file says.
+    /// The system identifier is the first field of a control file.
     fn made(parent: &Path, cluster: &str, node: &str) -> Result<Vec<u8>> {
         let (password, data) =
             (parent.join("password"), parent.join(cluster).join(node).join("pgdata"));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_a_cluster_differ_and_clusters_are_alike() -> Result<()> {
+    fn templates_differ_between_nodes_and_are_shared_between_clusters() -> Result<()> {
         let folder = tempfile::tempdir()?;
         fs::write(folder.path().join("password"), "secret")?;
         if rustix::process::getuid().is_root() {

@@ -1,7 +1,7 @@
 //! How many tests with servers run at a time, and how long each has taken.
 //!
-//! The test runner may start more tests than the machine can bear: those that wait for a cluster of their module then
-//! keep nobody else from running. A test has its turn from its first server on until its thread ends.
+//! The test runner may start more tests than the machine can handle, so tests that wait for their module's cluster do
+//! not block others. A test holds its turn from the start of its first server until its thread ends.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -23,8 +23,8 @@ thread_local! {
     static TURN: Turn = Turn::wait();
 }
 
-/// Who runs and who waits. The first by name goes first: the tests of one module follow each other, so that few of the
-/// clusters that modules share are there at a time.
+/// The running and the waiting tests. Tests start in name order, so the tests of one module run consecutively and few
+/// shared clusters exist at a time.
 struct Tests {
     running: usize,
     waiting: BTreeSet<String>,
@@ -67,7 +67,7 @@ impl Drop for Turn {
         CHANGED.notify_all();
         let Some(file) = std::env::var_os(TIMES) else { return };
         let line = format!("{:.1} {}\n", self.began.elapsed().as_secs_f64(), self.name);
-        // One write: other threads append to it too.
+        // A single write, because other threads also append to the file.
         let file = OpenOptions::new().create(true).append(true).open(file);
         if let Err(error) = file.and_then(|mut file| file.write_all(line.as_bytes())) {
             eprintln!("the time of {} is not noted: {error}", self.name);
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_is_taken_once_and_given_back() {
+    fn a_thread_acquires_at_most_one_turn() {
         let running = || TESTS.lock().running;
         let in_turn = std::thread::spawn(move || {
             take();

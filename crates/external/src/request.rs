@@ -59,7 +59,7 @@ pub struct LinkOptions {
     pub allows_keyless: bool,
     /// Whether a sequence may use the same range on both sides.
     pub allows_shared_sequences: bool,
-    /// Whether the agent compares the rows of both sides by itself.
+    /// Whether the agent compares the rows of both sides automatically.
     pub verifies_automatically: bool,
     /// The `host:port` of the nodes that the remote server reaches at another address than the agents do.
     pub addresses: BTreeMap<u16, String>,

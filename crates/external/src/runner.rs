@@ -65,7 +65,7 @@ fn consequence(step: &Assignment) -> &'static str {
     }
 }
 
-/// Whether a connection was lost, or the statement met a concurrent one.
+/// Whether a connection was lost, or the statement conflicted with a concurrent one.
 fn is_temporary(error: &anyhow::Error) -> bool {
     if let Some(error) = error.downcast_ref::<tokio_postgres::Error>() {
         let temporary = ["08", "40", "55006", "55P03", "57"];

@@ -2,7 +2,8 @@
 //!
 //! [`node`] creates the components of the other crates and connects them, in dependency order.
 //!
-//! **Layers:** `node` ← `cli`
+//! **Layers:** `build_info` ← `node` ← `cli`
 
+mod build_info;
 pub mod cli;
 pub mod node;

@@ -24,12 +24,12 @@ use synapsedb_router::Environment;
 use synapsedb_schema::{drift, lock as ddl_lock, maintenance, migration};
 use synapsedb_sharding as sharding;
 
-/// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails.
-/// Answers its clients if they are to go on at the next agent.
+/// Runs the agent of this configuration, which is in `file`, until `stop` is cancelled or a component fails. Returns
+/// its clients if they are to be handed over to the next agent.
 ///
 /// # Errors
-/// What kept a component from starting, or the error of the first one that failed. The data is untouched by either:
-/// the next start is the recovery.
+/// The reason why a component could not start, or the error of the first component that failed. Neither affects the
+/// data: the next start performs the recovery.
 pub async fn run(
     config: AgentConfig,
     file: &Path,
@@ -41,6 +41,7 @@ pub async fn run(
     let _end = end.clone().drop_guard();
     let mut agent = Components::new(end.clone());
     agent.add(synapsedb_ops::log_rotation::new(&config));
+    agent.add(Component::new(()).with_status("build", crate::build_info::status));
     let data = DataRuntime::start()?;
     let HandoverComponents { postgres, router } = start(config, file, &mut agent, &data).await?;
     let ending = async {
@@ -77,24 +78,25 @@ async fn start(
     let dir = &config.node.data_dir;
     // The local server depends on nothing and takes longest to start.
     let postgres = &agent.add(postgres::new(config.postgres.clone())?);
+    let for_jobs = &postgres.for_operations();
     let cluster = &join_cluster(&config, &identity, Participation::Full, agent).await?;
     data.within(|| cluster.peers.set_data_runtime());
     agent.add(synapsedb_ops::certificates::new(&config, cluster));
     // A joining node starts as a copy of another node.
-    data.within(|| remote_seed::offer(cluster, postgres.local(), &config));
+    data.within(|| remote_seed::offer(cluster, for_jobs.local(), &config));
     let admin = postgres.with_admin(dir, &config.tls.gossip_key);
     let create = || replication::new(config.replication, &installed::SCHEMA, cluster, admin);
     let replication = &data.within(|| create().map(|replication| agent.add(replication)))?;
     let databases = &data.within(|| agent.add(replication::databases::new(cluster, replication)));
     let jobs = data.within(|| agent.add(synapsedb_jobs::new(cluster)));
     let failover = &agent.add(new_failover(&loaded, cluster, postgres, replication, databases)?);
-    agent.add(synapsedb_ops::work::new(&loaded, replication, databases));
+    agent.add(synapsedb_ops::work::new(&loaded, cluster, replication, databases));
     let service = || Arc::new(replication.clone());
     let (routing, txns) = (&config.router, replication.transactions());
     let mut world =
         Environment::new(routing, cluster, postgres, service(), txns, read_again, development);
     let maintenance =
-        data.within(|| agent.add(maintenance::new(cluster, postgres, service(), databases, &jobs)));
+        data.within(|| agent.add(maintenance::new(cluster, for_jobs, service(), databases, &jobs)));
     let sharding = data.within(|| agent.add(sharding::new(cluster, config.operations.data_dir)));
     world.maintenance = Some(maintenance.clone());
     world.shards = Some(Arc::new(sharding.clone()));
@@ -111,11 +113,11 @@ async fn start(
 
     let migrations = data.within(|| {
         let sources = (settings.for_backups(), Arc::new(sharding.exporter()) as _);
-        agent.add(backup::new(config.backup, cluster, postgres, replication, databases, sources));
+        agent.add(backup::new(config.backup, cluster, for_jobs, replication, databases, sources));
         agent.add(activity::new(cluster, postgres, replication, router));
         agent.add(synapsedb_large_objects::new(postgres));
-        agent.add(external_component(dependencies, postgres, &jobs, dir, &config.tls.gossip_key));
-        agent.add(operations::new(dir, cluster, postgres, databases, &jobs));
+        agent.add(external_component(dependencies, for_jobs, &jobs, dir, &config.tls.gossip_key));
+        agent.add(operations::new(dir, cluster, for_jobs, databases, &jobs));
         migration::Dispatcher::register(dir, maintenance, databases, &jobs)
     });
     let add_components =
@@ -155,7 +157,7 @@ fn database_components(
             service.clone(),
         ));
         components.add(drift::new(cluster, postgres, replication));
-        components.add(migration::new(&migrations, cluster, postgres, service));
+        components.add(migration::new(&migrations, cluster, &postgres.for_operations(), service));
         let shards = components.add(sharding::database(&sharding, cluster, postgres, replication));
         let _control = control.enter();
         components.add(sharding::balancer(shards, pause.clone(), &jobs));

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_cluster::tls::authority::{self, Authority, Validity};
 use synapsedb_cluster::tls::{self, Certificate, signing_request};
@@ -18,6 +18,8 @@ use crate::layout::{self, Cluster, Node, TlsFiles};
 
 /// How long the local agent may take to fetch a shared CA key, and a reservation to become visible.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The holder of a reservation that keeps an ID of restored data from being used again. It is not a valid host name.
+const FORMER_NODE: &str = "a node of the backup";
 
 /// The TLS files of a node on this host. A directory that only provisions nodes might have no valid configuration.
 pub fn tls_config(cluster: &Cluster, node: NodeId) -> tls::Config {
@@ -84,8 +86,9 @@ pub(crate) fn reserve_id(
     {
         return Ok(id);
     }
-    let (agents, earlier) = (Agents::new(cluster), layout::assigned_ids(cluster)?);
-    let holder = Some(host.to_owned());
+    let (agents, mut earlier) = (Agents::new(cluster), layout::assigned_ids(cluster)?);
+    let (holder, former) = (Some(host.to_owned()), agents.former_nodes(&state)?);
+    earlier.extend(former.iter().map(|node| (*node, FORMER_NODE.to_owned())));
     if state.level >= Level::CONTAINMENT || cluster.ca_dir().shared().is_some() {
         agents.change(&ChangeBody::Reserve { host: holder, earlier })?;
         agents.wait(progress, "Reserving a node ID", TIMEOUT, |agents| {
@@ -100,6 +103,11 @@ pub(crate) fn reserve_id(
         }
     }
     let node = state.reserved_id(host).context("could not reserve a node ID")?;
+    ensure!(
+        !former.contains(&node),
+        "ID {node} is reserved for {host}, but belongs to a node of the restored backup. No token was created. Run \
+         `synapsedb node part {node}`, and try again"
+    );
     layout::record_assigned_id(cluster, node, host)?;
     Ok(node)
 }

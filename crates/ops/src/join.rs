@@ -13,6 +13,7 @@ use synapsedb_core::state::{ClusterState, MemberStatus};
 
 use crate::client::agents::Agents;
 use crate::client::progress::Progress;
+use crate::client::wait::ClusterWait;
 use crate::config::{AgentConfig, Inheritance};
 use crate::layout::{self, AcceptedToken, Cluster, Host, Node};
 use crate::operations::current_restore;
@@ -69,6 +70,12 @@ pub fn create_token(
     cluster.restored = current_restore(&cluster);
     let state = Agents::new(&cluster).state()?;
     state.check_rotation()?;
+    if let Some(source) = source {
+        ensure!(
+            state.active(source).is_some(),
+            "cannot copy node {source}: it is not an active member. No token was created"
+        );
+    }
     let has_data = |node: &&Node| cluster.node_dir(node.id).join("secrets").is_dir();
     let local = cluster.here().into_iter().chain(&cluster.nodes).find(has_data);
     let local = local.context("no node of the cluster has its directory on this host")?.id;
@@ -87,7 +94,7 @@ pub fn create_token(
     let node = enrollment::reserve_id(&cluster, state, &host.agent, progress)?;
     let names = std::slice::from_ref(&host.agent);
     let tls = enrollment::tls_files(&cluster, &files, issuer.as_ref(), node, names)?;
-    layout::create_token(&cluster, node, host, source.unwrap_or(local), tls)
+    layout::create_token(&cluster, node, host, source.unwrap_or(local), local, tls)
 }
 
 impl Join {
@@ -218,7 +225,8 @@ impl Join {
             let (agents, node) = (Agents::new(cluster), cluster.node(id.get())?);
             if let Some(other) = predecessor(&state) {
                 let activity = format!("Waiting for node {other}, which is still joining");
-                let waited = agents.wait(progress, &activity, self.timeout, |agents| {
+                let wait = ClusterWait::new(cluster, self.timeout).including_copy_for(other);
+                let waited = agents.wait_with(progress, &activity, wait, |agents| {
                     ensure!(
                         predecessor(&agents.state()?) != Some(other),
                         "nodes join one at a time"
@@ -328,7 +336,7 @@ fn update_members(cluster: &mut Cluster, id: NodeId) -> Result<ClusterState> {
         "cannot use this token: node {id} was removed. The cluster is unchanged. Remove {}, and join with a new token",
         cluster.data.display()
     );
-    if cluster.learn(&state) {
+    if cluster.refresh(&state) {
         layout::write_members(cluster, id)?;
         layout::save(cluster)?;
     }
@@ -337,7 +345,7 @@ fn update_members(cluster: &mut Cluster, id: NodeId) -> Result<ClusterState> {
 
 /// A restored cluster knows neither the removed nodes nor the unfinished joins, whose directories can still exist.
 fn unused_id(cluster: &Cluster, state: &ClusterState) -> Result<NodeId> {
-    let mut id = state.next_node_id(None)?;
+    let mut id = state.next_node_id(Agents::new(cluster).former_nodes(state)?.pop_last())?;
     loop {
         let is_stale = layout::identity(cluster, id)
             .is_ok_and(|identity| identity.restored != cluster.restored);

@@ -8,6 +8,7 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{Level, MemberStatus};
 
 use crate::client::agents::Agents;
+use crate::client::health;
 use crate::client::progress::Progress;
 use crate::layout::{self, Cluster};
 
@@ -37,6 +38,13 @@ pub fn run(
     };
     if known.status != MemberStatus::Removed {
         agents.check_dispensable(id)?;
+        agents.check_successor(&state, id)?;
+        // Only a reseed reverses a dismissal, and the other nodes might have no majority without this one.
+        if known.status == MemberStatus::Active && cluster.node(id.get()).is_ok_and(health::runs) {
+            agents.await_remaining(id, timeout, progress).with_context(|| {
+                format!("cannot remove node {id} while another member is down; nothing was changed")
+            })?;
+        }
         let copying = known.status == MemberStatus::Joining;
         let done = (|| {
             agents.change(&ChangeBody::Dismiss { node: id })?;
@@ -50,10 +58,11 @@ pub fn run(
                     agents.global_transactions_survive(id)
                 })?;
             }
-            // Later commits are not awaited, because the routers no longer use the node.
-            let through = agents.published(id).unwrap_or(Lsn::ZERO);
+            let through = await_decoding(&agents, id, timeout, progress)?;
             let what = format!("Replicating the remaining transactions of node {id}");
-            agents.wait(progress, &what, timeout, |agents| agents.equal(id, through).map(drop))
+            agents.wait(progress, &what, timeout, |agents| {
+                agents.equal_among_remaining(id, through).map(drop)
+            })
         })();
         done.with_context(|| {
             format!(
@@ -63,7 +72,23 @@ pub fn run(
         })?;
         agents.change(&ChangeBody::Remove { node: id })?;
     }
-    let mut smaller = cluster.clone();
-    smaller.nodes.retain(|node| node.id != id);
-    layout::save(&smaller).map(|()| Removal::Member)
+    layout::remove_node(cluster, id).map(|()| Removal::Member)
+}
+
+/// Returns the position up to which the other nodes must apply the node's transactions, or zero if it is unknown.
+/// Later commits are not awaited, because the routers no longer use the node.
+fn await_decoding(
+    agents: &Agents<'_>,
+    id: NodeId,
+    timeout: Timeout,
+    progress: &mut dyn Progress,
+) -> Result<Lsn> {
+    let (what, mut through) = (format!("Decoding the remaining transactions of node {id}"), None);
+    agents.wait(progress, &what, timeout, |agents| agents.decoded(id).map(|lsn| through = lsn))?;
+    if through.is_none() {
+        progress.warn(&format!(
+            "node {id} is not replicating. Any transactions that it has not sent remain only in its data directory"
+        ));
+    }
+    Ok(through.unwrap_or(Lsn::ZERO))
 }

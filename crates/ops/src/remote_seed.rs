@@ -18,6 +18,7 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files;
 use synapsedb_cluster::peers::{self, PeerStream};
 use synapsedb_cluster::runtime::tasks::Shutdown;
+use synapsedb_cluster::runtime::wait::REPORT_INTERVAL;
 use synapsedb_cluster::{postgres, tls};
 use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::{Incarnation, NodeId};
@@ -33,16 +34,19 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_util::io::SyncIoBridge;
 
+use crate::client::progress::Progress;
 use crate::config::{AgentConfig, Inheritance};
 use crate::omitted_shards;
 
-/// The service that leads to the server.
+/// The service that relays connections to the server.
 const SERVER: &str = "seed.server";
 /// The service that sends the spools, as a tar archive.
 const SPOOLS: &str = "seed.spools";
 
 /// The service that sends the [`SourceDetails`] to a node that joins or is reseeded.
 const DETAILS: &str = "seed.details";
+/// The service that receives the current activity of a copy, every [`REPORT_INTERVAL`].
+pub(crate) const ACTIVITY: &str = "seed.activity";
 
 /// What a copy needs from its source in addition to the server and the spools.
 #[derive(Serialize, Deserialize)]
@@ -113,7 +117,7 @@ pub fn offer(cluster: &ClusterHandles, server: synapsedb_pg::Config, config: &Ag
     });
 }
 
-/// Whether it is a node that the cluster has admitted and that has no data yet.
+/// Whether the peer is a node that the cluster has admitted and that has no data yet.
 fn may_copy(state: &watch::Receiver<Arc<ClusterState>>, stream: &PeerStream) -> bool {
     let state = state.borrow();
     let joins = state.members.get(&stream.peer).is_some_and(|member| {
@@ -156,8 +160,8 @@ async fn relay(
     copy_bidirectional(one, other).await.map(drop)
 }
 
-/// Sends what the spools hold now. Their writers go on: a file is sent as long as it was when its turn came, and what
-/// is not whole at its end is cut by whoever opens it.
+/// Sends the current contents of the spools while their writers continue. Each file is sent with the length that it has
+/// when it is reached, and an incomplete end is truncated when the spool is opened.
 fn pack(spools: &Path, to: impl io::Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(to);
     pack_directory(&mut archive, spools, Path::new(""))?;
@@ -169,7 +173,7 @@ fn pack_directory(
     dir: &Path,
     name: &Path,
 ) -> io::Result<()> {
-    // First the note of what is durable: what follows reaches at least so far.
+    // Send the durable position first, so that the segments that follow reach at least that far.
     let (segments, others): (Vec<_>, Vec<_>) =
         sorted(dir)?.into_iter().partition(|path| path.extension().is_some());
     for path in others.into_iter().chain(segments) {
@@ -187,7 +191,7 @@ fn pack_directory(
     Ok(())
 }
 
-/// What is in a directory, by name.
+/// The entries of a directory, sorted by name.
 fn sorted(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
@@ -196,7 +200,7 @@ fn sorted(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// A node of another machine, from the side that copies it. The connections end when it is dropped.
+/// The copying side's connection to a source node on another host. The connections close when it is dropped.
 pub struct Source {
     node: NodeId,
     peers: peers::Handle,
@@ -206,7 +210,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Listens on this machine for who wants to reach the server of `node`. No agent may run under `identity`.
+    /// Listens on a local port for connections to the server of `node`. No agent may run under `identity`.
     ///
     /// # Errors
     /// The node's certificate or address cannot be used.
@@ -231,7 +235,7 @@ impl Source {
         Ok(Self { node, peers, port, stop, runtime })
     }
 
-    /// The port of this machine that leads to the server.
+    /// The local port that is forwarded to the server.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -251,6 +255,21 @@ impl Source {
         }
     }
 
+    /// Returns a `progress` whose current activity is also reported to the node, until it is dropped.
+    pub(crate) fn share_progress<'a>(&self, progress: &'a mut dyn Progress) -> SharedProgress<'a> {
+        let (activity, current) = watch::channel("Starting the copy".to_owned());
+        let (peers, node) = (self.peers.clone(), self.node);
+        self.runtime.spawn(async move {
+            while current.has_changed().is_ok() {
+                let text = current.borrow().clone();
+                // The copy does not depend on its reports, and an earlier release rejects them.
+                let _: Result<()> = peers.call_json(node, ACTIVITY, &text, REPORT_INTERVAL).await;
+                tokio::time::sleep(REPORT_INTERVAL).await;
+            }
+        });
+        SharedProgress { progress, activity }
+    }
+
     pub(crate) fn details(&self, earlier: Incarnation) -> Result<SourceDetails> {
         self.runtime.block_on(async {
             let mut stream = self.peers.open(self.node, DETAILS).await?;
@@ -262,7 +281,7 @@ impl Source {
     /// Puts the node's spools into `to`, which must not exist. Not to be called by a task.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses, or the disk does.
+    /// The node is unreachable or refuses the request, or a write fails.
     pub fn fetch_spools(&self, to: &Path) -> Result<()> {
         let opened = self.runtime.block_on(self.peers.open(self.node, SPOOLS))?;
         let from = {
@@ -280,13 +299,30 @@ impl Source {
     }
 }
 
+/// See [`Source::share_progress`].
+pub(crate) struct SharedProgress<'a> {
+    progress: &'a mut dyn Progress,
+    activity: watch::Sender<String>,
+}
+
+impl Progress for SharedProgress<'_> {
+    fn report(&mut self, activity: &str) {
+        self.activity.send_replace(activity.to_owned());
+        self.progress.report(activity);
+    }
+
+    fn warn(&mut self, message: &str) {
+        self.progress.warn(message);
+    }
+}
+
 impl Drop for Source {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-/// Leads each connection to the server of `node`.
+/// Forwards each connection to the server of `node`.
 async fn forward_connections(
     listener: TcpListener,
     peers: peers::Handle,
@@ -303,7 +339,7 @@ async fn forward_connections(
         tokio::spawn(async move {
             match peers.open(node, SERVER).await {
                 Ok(mut stream) => {
-                    // The copying program says what it has missed.
+                    // The copying program reports any failure itself.
                     let _ = relay(&mut client, &mut stream.io).await;
                 }
                 Err(error) => tracing::warn!("could not connect to the source server: {error}"),

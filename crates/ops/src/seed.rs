@@ -24,11 +24,11 @@ use crate::config::AgentConfig;
 use crate::workspace::Workspace;
 use crate::{omitted_shards, restore, retained};
 
-/// What is copied, and for whom.
+/// The source and the target of a copy.
 pub struct Plan<'a> {
     /// The configuration of the new node.
     pub config: &'a AgentConfig,
-    /// Who the node will be.
+    /// The identity of the new node.
     pub identity: &'a Identity,
     /// The running server of the copied node.
     pub server: SourceServer,
@@ -36,7 +36,7 @@ pub struct Plan<'a> {
     pub backup: Option<&'a restore::Plan>,
     /// The node that is copied.
     pub copied: SourceNode,
-    /// Answers where the spools of the copied node lie, as they are at that moment.
+    /// Returns the location of the copied node's spools, with their contents at the time of the call.
     pub spools: &'a (dyn Fn() -> Result<PathBuf> + Sync),
     /// Where the copy is prepared.
     pub workspace: &'a Workspace,
@@ -63,11 +63,11 @@ pub struct EarlierIncarnations {
     pub(crate) keeps_data: bool,
 }
 
-/// Makes the data of a node. Where the node has some already, it and its spools are replaced by the complete copy.
-/// Answers the sequences of which an earlier life may have given values that come again.
+/// Creates the data of a node. Existing data and spools are replaced once the copy is complete. Returns the sequences
+/// that might repeat values of an earlier incarnation.
 ///
 /// # Errors
-/// What failed; the node's own data is untouched until the copy is complete, and the copied node is never changed.
+/// A step fails. The node's own data is untouched until the copy is complete, and the copied node is never changed.
 pub async fn run(plan: &Plan<'_>, progress: &mut dyn Progress) -> Result<Vec<String>> {
     let given = given(plan, progress).await;
     plan.config.server_control().stop(|text| progress.report(text))?;
@@ -99,12 +99,12 @@ pub async fn run(plan: &Plan<'_>, progress: &mut dyn Progress) -> Result<Vec<Str
     }
     progress.report("Copying the spools");
     let replication = &plan.config.replication;
-    // What the copied server had applied is in them already.
+    // The transactions that the copied server had applied are already in the spools.
     (plan.await_spooled)(replayed, progress)?;
     if plan.keeps_data {
         retained::keep(&replication.spool_dir)?;
     }
-    // Nothing of the node's own belongs to the life that begins.
+    // None of the node's old spools belongs to the new incarnation.
     remove(&replication.spool_dir)?;
     let spools = tokio::task::block_in_place(plan.spools)?;
     progress.report("Creating the replication slot and the spool");
@@ -190,7 +190,7 @@ fn inherit_settings(
     tokio::task::block_in_place(|| copy::inherit_settings(config, &plan.server, warn))
 }
 
-/// What the ending life of the node gave from its sequences; nothing where its server cannot say so any more.
+/// The last sequence values of the node's previous incarnation; `None` if its server can no longer provide them.
 async fn given(plan: &Plan<'_>, progress: &mut dyn Progress) -> Option<Vec<seed::SequenceValue>> {
     let (last, postgres) = (plan.last_commit?, &plan.config.postgres);
     let is_attached = postgres.mode == postgres::Mode::Attached;

@@ -65,6 +65,14 @@ impl Seeding<'_> {
         let (config, state) = (AgentConfig::of_node(&cluster.node_dir(id))?, agents.state()?);
         let member = state.active(source).context("the source node is no longer active")?;
         let (link, workspace) = (Link::open(self, &config)?, Workspace::of(&config));
+        let mut shared;
+        let progress: &mut dyn Progress = match &link {
+            Link::Local(_) => progress,
+            Link::Remote(source) => {
+                shared = source.share_progress(progress);
+                &mut shared
+            }
+        };
         let details =
             link.details(self).with_context(|| format!("could not query node {source}"))?;
         let stored = self

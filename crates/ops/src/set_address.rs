@@ -54,7 +54,8 @@ pub fn run(
     timeout: Duration,
     progress: &mut dyn Progress,
 ) -> Result<String> {
-    let (cluster, node) = plan(cluster, addresses).context("no address was changed")?;
+    let known = omit_later_members(cluster, addresses, progress);
+    let (cluster, node) = plan(cluster, &known).context("no address was changed")?;
     let (id, host) = (node.id, node.host_name());
     let _lock = PidFile::acquire(&cluster.data.join(operations::LOCK_FILE))
         .context("no address was changed, because another operation is in progress")?;
@@ -98,6 +99,27 @@ pub fn run(
             "Node {id} now uses {host}. Run the same command on the other hosts that have moved."
         )
     })
+}
+
+/// If all nodes have moved, this host cannot learn of the nodes that joined after its last command. Those nodes know
+/// this one, and announce their addresses to it.
+fn omit_later_members(
+    cluster: &Cluster,
+    addresses: &[NewAddress],
+    progress: &mut dyn Progress,
+) -> Vec<NewAddress> {
+    let (known, unknown): (Vec<NewAddress>, Vec<NewAddress>) =
+        addresses.iter().cloned().partition(|address| cluster.node(address.node).is_ok());
+    if known.is_empty() || unknown.is_empty() || Agents::new(cluster).state_now().is_some() {
+        return addresses.to_vec();
+    }
+    for NewAddress { node, .. } in unknown {
+        progress.warn(&format!(
+            "skipping node {node}, which this host does not know. If it is a member, it announces its address when \
+             the command runs on its host"
+        ));
+    }
+    known
 }
 
 /// Returns the cluster with the new addresses, and the node on this host.

@@ -26,7 +26,7 @@ use crate::config::AgentConfig;
 use crate::layout::{Cluster, Node};
 use crate::workspace::Workspace;
 
-/// In a node's directory: the program that runs instead of the installed one, after an update has gone back.
+/// In a node's directory: the program that runs instead of the installed one, after an update was rolled back.
 pub const FALLBACK: &str = "synapsedb.fallback";
 /// In a node's directory: locked by the process that runs the node's task.
 pub const WORKER_PID_FILE: &str = "task.pid";
@@ -34,15 +34,15 @@ pub const WORKER_PID_FILE: &str = "task.pid";
 pub const AGENT_STOP: Duration = Duration::from_secs(60);
 /// How long the shutdown of a server that a killed agent has left may stall.
 pub const SERVER_STOP: Duration = Duration::from_secs(30);
-/// The first wait before an agent that has failed to start is started again; it doubles.
+/// The initial delay before restarting an agent that has failed to start; it doubles with each attempt.
 const RETRY_MIN: Duration = Duration::from_millis(250);
-/// The longest wait.
+/// The maximum restart delay.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// An agent that ran for this long has not failed to start.
 const STABLE: Duration = Duration::from_secs(5);
-/// How often is looked whether an adopted agent still holds its file.
+/// The interval for checking whether an adopted agent still holds its PID file.
 const HELD_POLL: Duration = Duration::from_millis(500);
-/// How often is looked whether nodes have joined or left.
+/// The interval for checking whether nodes have joined or left.
 const NODES_POLL: Duration = Duration::from_secs(1);
 
 /// In a node's directory: a value that changes whenever the agent exits or cannot be launched.
@@ -168,7 +168,7 @@ pub async fn run(cluster: &Cluster, program: &Path, stop: Shutdown) -> Result<()
             () = stop.cancelled() => break,
             () = tokio::time::sleep(NODES_POLL) => {}
         }
-        // Nodes join and leave; a file that cannot be read now says nothing.
+        // Nodes can join and leave. A file that cannot be read at the moment is ignored.
         if let Ok(Some(now)) = crate::layout::find(&cluster.data) {
             nodes = here(&now, &watched);
         }
@@ -179,7 +179,7 @@ pub async fn run(cluster: &Cluster, program: &Path, stop: Shutdown) -> Result<()
     Ok(())
 }
 
-/// The nodes that run on this machine. One that did so before still does, also while its name cannot be looked up.
+/// The nodes that run on this host. A node that is already known stays included while its name cannot be resolved.
 fn here(cluster: &Cluster, known: &BTreeMap<NodeId, Shutdown>) -> Vec<Node> {
     let is_here = |node: &&Node| {
         known.contains_key(&node.id)
@@ -201,20 +201,20 @@ struct Agent {
     process: Process,
     /// `None` when it was adopted.
     child: Option<Child>,
-    /// The file that it holds.
+    /// The PID file that the agent holds.
     pid_file: PathBuf,
-    /// Its clients wait for the next one.
+    /// Cancelled when the agent hands over, while its clients wait for the next agent.
     made_way: Shutdown,
 }
 
 impl Agent {
-    /// Whether a signal has ended it.
+    /// Whether a signal has terminated the agent.
     fn was_killed(&mut self) -> bool {
         let status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
         status.is_some_and(|status| status.code().is_none())
     }
 
-    /// Returns, with how it ended, when it has ended. Cancel safe.
+    /// Waits until the agent exits, and describes how it exited. Cancel safe.
     async fn ended(&mut self) -> String {
         match &mut self.child {
             Some(child) => match child.wait().await {
@@ -261,7 +261,7 @@ impl AgentMonitor {
             tokio::task::spawn_blocking(move || std::fs::write(file, exit));
             if born.elapsed() > STABLE {
                 wait = RETRY_MIN;
-                // One that was killed is back before its lease ends. Who has stopped one may want to take its place.
+                // Restart a killed agent before its lease ends. A process that stopped the agent may want its place.
                 if was_killed {
                     continue;
                 }
@@ -273,7 +273,7 @@ impl AgentMonitor {
             }
             wait = (wait * 2).min(RETRY_MAX);
         }
-        // Also of an agent that was killed while it was waited for.
+        // This also covers an agent that was killed during the wait.
         let (dir, pgdata) = (self.dir.clone(), self.dir.join("pgdata"));
         let stopped = tokio::task::spawn_blocking(move || {
             stop_worker(&dir);
@@ -284,7 +284,7 @@ impl AgentMonitor {
         }
     }
 
-    /// The agent that already runs, else a new one.
+    /// Adopts the running agent, or starts one.
     fn find_or_start(&self) -> Result<Agent> {
         let pid_file = self.dir.join("agent.pid");
         if let Some(process) = pid_file::holder(&pid_file) {
@@ -310,7 +310,7 @@ impl AgentMonitor {
             .current_dir("/")
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Its own group: a Ctrl-C at the terminal is for the supervisor, which stops the agents in order.
+            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which stops agents cleanly.
             .process_group(0);
         let child = tokio::process::Command::from(command)
             .spawn()

@@ -10,18 +10,32 @@ use synapsedb_cluster::postgres::{self, Binaries};
 use synapsedb_replication::upgrade;
 
 use crate::config::AgentConfig;
+use crate::workspace::ISOLATION;
 
-/// Replaces the data of a node, whose agent must not run, by a copy for these programs. The old data is left for
-/// [`copy::clear`].
+/// Nothing may write to the old server once its last commit has been published, and `pg_upgrade` rejects a slot with
+/// unread WAL. Archiving remains on, because the node continues on this server if the upgrade fails.
+const OLD_SERVER: [&str; 3] =
+    ["autovacuum=off", "max_logical_replication_workers=0", "max_worker_processes=0"];
+
+/// Replaces the data of a node with a copy that is upgraded for these binaries. The node's agent must not be running.
+/// The old data is left for [`copy::clear`].
 ///
 /// # Errors
-/// What failed. The node has its old data then, and this can be done again.
+/// A step fails. The node then keeps its old data, and the upgrade can be repeated.
 pub async fn run(config: &AgentConfig, newer: &Binaries, report: impl FnMut(&str)) -> Result<()> {
     let identity = config.identity()?;
-    let mut old = postgres::Config { listen: String::new(), ..config.postgres.clone() };
-    // pg_upgrade refuses a slot that has anything left to read.
-    old.settings.insert("autovacuum".to_owned(), "off".to_owned());
-    let new = postgres::Config { bin_dir: Some(newer.dir.clone()), ..copy::partial(&old) };
+    let old = postgres::Config {
+        listen: String::new(),
+        overrides: &OLD_SERVER,
+        ..config.postgres.clone()
+    };
+    // The new server must not archive yet: its first WAL files have the same names as those of the old server.
+    let mut new = postgres::Config {
+        bin_dir: Some(newer.dir.clone()),
+        overrides: &ISOLATION,
+        ..copy::partial(&old)
+    };
+    new.settings.insert("autovacuum".to_owned(), "off".to_owned());
     copy::clear(&old);
 
     let server = PrivateServer::start(old.clone()).await?;
@@ -36,7 +50,7 @@ pub async fn run(config: &AgentConfig, newer: &Binaries, report: impl FnMut(&str
     server.stop().await;
     entered?;
 
-    // In one step: an agent that found no data would make an empty server.
+    // Swap atomically: an agent that found no data would initialize an empty server.
     renameat_with(CWD, &new.data_dir, CWD, &old.data_dir, RenameFlags::EXCHANGE).with_context(
         || {
             format!(

@@ -19,10 +19,10 @@ pub(crate) struct StandInVoter {
     thread: Option<JoinHandle<Result<()>>>,
 }
 
-/// Takes part in what the cluster decides, with the Raft log of the node.
+/// Starts voting with the node's Raft log.
 ///
 /// # Errors
-/// The log is damaged, gone, or an older copy; the node's certificate or address cannot be used. Nothing was changed.
+/// The log is damaged, missing or an older copy; the node's certificate or address cannot be used. Nothing was changed.
 pub(crate) fn start(config: AgentConfig) -> Result<StandInVoter> {
     let stop = Shutdown::new();
     let (started, startup) = mpsc::channel();
@@ -33,7 +33,7 @@ pub(crate) fn start(config: AgentConfig) -> Result<StandInVoter> {
         .context("could not start a thread")?;
     match startup.recv() {
         Ok(()) => Ok(StandInVoter { stop, thread: Some(thread) }),
-        // It has ended before it began, and says why.
+        // The thread exited during startup, and returns the reason.
         Err(mpsc::RecvError) => {
             let ended = thread.join().map_err(|_| anyhow!("the stand-in voter panicked"))?;
             Err(ended.err().unwrap_or_else(|| anyhow!("the stand-in voter exited during startup")))

@@ -13,6 +13,16 @@ use crate::config::AgentConfig;
 /// The longest path of a socket's directory that leaves room for the socket's name.
 const SOCKET_DIR_BYTES_MAX: usize = 88;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A copy must not take the memory of the running server, nor act in its place through subscriptions, background
+/// workers or the operator's archive.
+pub(crate) const ISOLATION: [&str; 6] = [
+    "shared_buffers=128MB",
+    "huge_pages=off",
+    "max_logical_replication_workers=0",
+    "max_worker_processes=0",
+    "archive_mode=off",
+    "ssl=off",
+];
 
 /// A scratch directory on the file system of the node's data.
 pub struct Workspace {
@@ -67,19 +77,9 @@ impl Workspace {
             socket_dir: self.socket_dir(),
             log_file: config.node.data_dir.join("task.log"),
             listen: String::new(),
+            overrides: &ISOLATION,
             ..config.postgres.clone()
         };
-        // The copy must not take the memory of the running server, nor act in its place through subscriptions,
-        // background workers or the operator's archive.
-        let isolation = [
-            ("shared_buffers", "128MB"),
-            ("huge_pages", "off"),
-            ("max_logical_replication_workers", "0"),
-            ("max_worker_processes", "0"),
-            ("archive_mode", "off"),
-            ("ssl", "off"),
-        ];
-        server.settings.extend(isolation.map(|(name, value)| (name.to_owned(), value.to_owned())));
         if config.postgres.mode == Mode::Attached {
             // The operator's postgresql.conf can name the real data directory.
             server

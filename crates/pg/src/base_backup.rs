@@ -11,19 +11,18 @@ use crate::quote;
 use crate::wire::backend::{self, Row, ServerError};
 use crate::wire::frontend;
 
-/// What a base backup is to be like.
+/// The options of a base backup.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// What `backup_label` calls it.
+    /// The label in `backup_label`.
     pub label: String,
-    /// Bytes in a second that the server sends at most, from 32 KiB to 1 GiB; `None` for no limit.
+    /// The maximum transfer rate in bytes per second, from 32 KiB to 1 GiB; `None` for no limit.
     pub rate: Option<u64>,
-    /// The manifest of an earlier backup of the server: then only what has changed since is sent. From PostgreSQL 17
-    /// on.
+    /// The manifest of an earlier backup of the server, for an incremental backup. Requires PostgreSQL 17 or later.
     pub since: Option<Bytes>,
 }
 
-/// How much of a manifest is sent at once.
+/// The chunk size for uploading a manifest.
 const MANIFEST_PIECE: usize = 1 << 20;
 
 /// A part of a base backup. The order is: the archives with their data, the manifest, the end.
@@ -34,18 +33,18 @@ pub enum BackupChunk {
         /// Its name.
         name: String,
     },
-    /// The manifest begins: what comes now belongs to it.
+    /// The manifest begins; the following data belongs to it.
     Manifest,
-    /// Bytes of what has begun last.
+    /// Bytes of the current archive or manifest.
     Data(Bytes),
-    /// The copy is complete with the WAL from its start through here.
+    /// The end of the backup, which needs the WAL from its start through this position.
     End(Lsn),
 }
 
 /// A base backup that is being sent.
 pub struct BaseBackup {
     reader: Reader,
-    /// The session ends with it.
+    /// Dropping it ends the session.
     _writer: Writer,
     start: Lsn,
     timeline: u32,
@@ -53,9 +52,9 @@ pub struct BaseBackup {
 }
 
 impl BaseBackup {
-    /// Begins one with an immediate checkpoint. Answers when the first archive is about to come.
+    /// Starts a base backup with an immediate checkpoint. Returns before the first archive arrives.
     ///
-    /// Errors with what the server says against it.
+    /// Fails with the server's error if the server refuses.
     pub async fn start(config: &Config, options: &Options) -> Result<Self> {
         let label = options.label.replace('\'', "''");
         let rate = options.rate.map(|rate| format!(", MAX_RATE {}", rate / 1024));
@@ -96,7 +95,7 @@ impl BaseBackup {
         Ok(Self { reader, _writer: writer, start, timeline, bytes })
     }
 
-    /// The recovery of the copy begins here.
+    /// The position at which recovery of the backup starts.
     pub fn start_lsn(&self) -> Lsn {
         self.start
     }
@@ -111,9 +110,10 @@ impl BaseBackup {
         self.bytes
     }
 
-    /// The next piece. After [`BackupChunk::End`] nothing comes.
+    /// The next chunk. [`BackupChunk::End`] is the last one.
     ///
-    /// Errors when the server gives up, as when files have vanished or checksums are wrong; the copy is useless then.
+    /// Fails if the server aborts the backup, for example because of missing files or checksum failures. The backup is
+    /// then unusable.
     pub async fn next(&mut self) -> Result<BackupChunk> {
         let mut end = None;
         loop {
@@ -149,7 +149,7 @@ impl BaseBackup {
     }
 }
 
-/// Tells the server what an earlier backup has.
+/// Uploads the manifest of an earlier backup.
 async fn upload(reader: &mut Reader, writer: &mut Writer, manifest: &[u8]) -> Result<()> {
     frontend::query(writer.buffer(), "UPLOAD_MANIFEST")?;
     writer.flush().await?;
@@ -178,7 +178,7 @@ fn unknown() -> Error {
     Error::protocol("unexpected response to BASE_BACKUP")
 }
 
-/// Makes a physical slot, which keeps the WAL from now on, unless there is one.
+/// Creates a physical slot that reserves WAL immediately, unless the slot exists.
 ///
 /// Errors with 53400 when `max_replication_slots` is reached.
 pub async fn keep_wal(config: &Config, slot: &str) -> Result<()> {
@@ -194,7 +194,7 @@ pub async fn keep_wal(config: &Config, slot: &str) -> Result<()> {
     }
 }
 
-/// The WAL of a server as it is written.
+/// A stream of a server's WAL.
 pub struct Wal {
     reader: Reader,
     writer: Writer,
@@ -229,7 +229,7 @@ impl Wal {
         }
     }
 
-    /// The next bytes of WAL, with where they begin. Cancel safe.
+    /// The next bytes of WAL, with their start position. Cancel safe.
     ///
     /// Errors when the server ends the stream or the connection breaks.
     pub async fn next(&mut self) -> Result<(Lsn, Bytes)> {
@@ -254,8 +254,8 @@ impl Wal {
         }
     }
 
-    /// Tells the server that everything before `kept` is kept elsewhere: it may remove that. To be called every few
-    /// seconds, or the server hangs up.
+    /// Reports that the WAL before `kept` is stored, so that the server can remove it. Must be called every few
+    /// seconds, or the server disconnects.
     pub async fn confirm(&mut self, kept: Lsn) -> Result<()> {
         crate::replication::put_status(self.writer.buffer(), [kept; 3]);
         self.writer.flush().await

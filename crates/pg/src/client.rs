@@ -15,9 +15,9 @@ use crate::error::{Error, Result};
 use crate::transport::{self, Socket};
 use crate::wire::backend::ServerError;
 
-/// A session for control SQL. Dropped, it ends after what is in flight.
+/// A session for control SQL. When dropped, it ends after the requests in flight.
 ///
-/// Its methods give `tokio_postgres::Error`; `?` into [`crate::Error`] makes the server's report part of the text.
+/// Its methods return `tokio_postgres::Error`. Converting to [`crate::Error`] with `?` includes the server's report.
 #[derive(Debug)]
 pub struct Client {
     inner: tokio_postgres::Client,
@@ -30,7 +30,7 @@ pub struct Client {
 
 /// Opens a session.
 ///
-/// Errors say address, role and database, never the password; see [`crate::ErrorKind`] for the cases.
+/// Errors include the address, role and database, but never the password; see [`crate::ErrorKind`] for the cases.
 pub async fn connect(config: &Config) -> Result<Client> {
     connect_listening(config, Box::new(drop)).await
 }
@@ -58,7 +58,7 @@ pub async fn connect_listening(config: &Config, listener: Listener) -> Result<Cl
     Ok(Client { inner, config: config.clone(), prepared: Mutex::default(), open })
 }
 
-/// Moves the session's bytes until it ends.
+/// Drives the connection until the session ends.
 async fn drive(
     mut connection: tokio_postgres::Connection<Socket, tokio_postgres::tls::NoTlsStream>,
     address: String,
@@ -71,7 +71,7 @@ async fn drive(
             Ok(AsyncMessage::Notification(notification)) => listener(notification),
             Ok(_) => {}
             Err(error) => {
-                // Whoever waits on the client gets the error; here it only explains the end.
+                // Pending requests receive the error themselves; here it only explains why the session ended.
                 tracing::debug!(%address, error = %Error::from(error), "session ended");
                 return;
             }
@@ -79,7 +79,7 @@ async fn drive(
     }
 }
 
-/// Tells a failed start-up in the words of [`crate::conn`].
+/// Reports a failed startup with the same messages as [`crate::conn`].
 fn refused(config: &Config, error: tokio_postgres::Error) -> Error {
     if let Some(server) = error.as_db_error() {
         return Error::startup(config, ServerError::from(server));
@@ -103,11 +103,11 @@ impl Client {
         .await
     }
 
-    /// Runs a query that this session runs again and again: it is parsed once, and then costs one round trip where
-    /// `query` costs three. For a few fixed texts, since the session keeps all of them.
+    /// Runs a frequently repeated query. It is parsed once, and then costs one round trip where `query` costs three.
+    /// Use it only for a few fixed queries, because the session keeps all of them.
     ///
     /// # Errors
-    /// As `query`; also where the columns of the answer have changed since the first time.
+    /// As `query`; also if the result columns have changed since the first call.
     pub async fn query_again(
         &self,
         sql: &'static str,
@@ -147,7 +147,7 @@ impl Client {
         self.prepared.lock().clear();
     }
 
-    /// How this session logged in.
+    /// The connection parameters of this session.
     pub fn config(&self) -> &Config {
         &self.config
     }

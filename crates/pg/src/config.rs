@@ -40,7 +40,7 @@ pub struct Config {
     pub options: Vec<(String, String)>,
     /// TLS for TCP connections.
     pub tls: Tls,
-    /// What was made of the password for the last login by [`crate::conn`].
+    /// The SCRAM keys derived from the password at the last login by [`crate::conn`].
     pub keys: KeyCache,
     /// The oldest major version that is accepted.
     pub version_min: u32,
@@ -69,8 +69,8 @@ impl Config {
     /// Reads `postgresql://user:password@host:port/database?application_name=…&connect_timeout=…&options=-c…`, or
     /// libpq's `key=value` form, for one host. `sslmode` and `sslrootcert` set [`Config::tls`].
     ///
-    /// Errors ([`ErrorKind::Config`]) when the text is no connection string, names no or several hosts, no user, or
-    /// has an unsupported parameter. They never repeat the text, which may hold a password.
+    /// Fails ([`ErrorKind::Config`]) if the string is not a connection string, does not name exactly one host, names no
+    /// user, or has an unsupported parameter. Errors never include the string, which may contain a password.
     pub fn from_url(url: &str) -> Result<Self> {
         let refused =
             |why: &str| Error::new(ErrorKind::Config, format!("invalid connection URL: {why}"));
@@ -117,7 +117,7 @@ impl Config {
         })
     }
 
-    /// The address as people write it: `127.0.0.1:5432`, or the socket's file.
+    /// The address for display: `127.0.0.1:5432`, or the socket path.
     pub fn address(&self) -> String {
         match &self.host {
             Host::Tcp(host) if host.contains(':') => format!("[{host}]:{}", self.port),
@@ -126,7 +126,7 @@ impl Config {
         }
     }
 
-    /// The unix socket's file, when the host is one.
+    /// The path of the Unix socket, if the host is a socket directory.
     pub fn unix_socket(&self) -> Option<PathBuf> {
         match &self.host {
             Host::Tcp(_) => None,
@@ -187,7 +187,7 @@ impl fmt::Debug for Config {
     }
 }
 
-/// Splits `-c name=value --name=value` as the server does: blanks separate, a backslash keeps the next character.
+/// Splits `-c name=value --name=value` as the server does: spaces separate, and a backslash escapes one character.
 fn read_options(text: &str) -> Option<Vec<(String, String)>> {
     let mut words = vec![String::new()];
     let mut characters = text.chars();
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_urls() {
+    fn connection_urls_are_parsed() {
         let url = "postgresql://me:p%40ss@db.example:6000/app?application_name=x&connect_timeout=3";
         let config = Config::from_url(url).unwrap();
         assert_eq!(config.host, Host::Tcp("db.example".into()));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_cannot_mean() {
+    fn invalid_and_unsupported_urls_are_rejected() {
         for url in [
             "",
             "postgresql://me@a,b/app",
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn never_shows_the_password() {
+    fn debug_output_omits_the_password() {
         let config = Config::from_url("postgresql://me:secret@host/app").unwrap();
         assert!(!format!("{config:?}").contains("secret"));
     }

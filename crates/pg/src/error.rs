@@ -6,39 +6,39 @@ use std::{fmt, io};
 use crate::config::Config;
 use crate::wire::backend::ServerError;
 
-/// The result of everything that talks to a server.
+/// The result of any server operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong, coarsely.
+/// The category of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// A connection URL or option makes no sense.
+    /// A connection URL or option is invalid.
     Config,
     /// No connection to the address: refused, unknown host, no such socket.
     Unreachable,
     /// The time limit of an operation has passed.
     Timeout,
-    /// TLS could not be agreed on.
+    /// TLS negotiation failed.
     Tls,
     /// The server refused the role or its password.
     Authentication,
     /// The server refused the session for another reason: no such database, too many clients, starting up.
     Refused,
-    /// The server is older than this crate understands.
+    /// The server is older than this crate supports.
     TooOld,
     /// The server has closed the connection.
     Closed,
     /// Reading or writing failed.
     Io,
-    /// The server answered a statement with an error.
+    /// The server returned an error for a statement.
     Server,
-    /// The server sent what the protocol does not allow here.
+    /// The server violated the protocol.
     Protocol,
-    /// A message cannot be built: a NUL byte in a text, or too long.
+    /// A message cannot be encoded: it is too long, or a string contains a NUL byte.
     Encode,
 }
 
-/// A failure, with the server's own words where there are any.
+/// An error, including the server's report if there is one.
 ///
 /// `Display` is one line and complete (server message, detail, hint and the operating system's reason included).
 pub struct Error(Box<Inner>);
@@ -51,12 +51,12 @@ struct Inner {
 }
 
 impl Error {
-    /// An error of ours.
+    /// A client-side error.
     pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self(Box::new(Inner { kind, text: text.into(), server: None, source: None }))
     }
 
-    /// An error of ours with what caused it, which becomes part of its text.
+    /// A client-side error with its cause, which becomes part of the message.
     pub fn with_source(
         kind: ErrorKind,
         text: impl Into<String>,
@@ -65,13 +65,13 @@ impl Error {
         Self(Box::new(Inner { kind, text: text.into(), server: None, source: Some(source) }))
     }
 
-    /// The server's answer to a statement. `doing` is what failed ("create slot x"), or empty.
+    /// The server's error for a statement. `doing` is the failed operation ("create slot x"), or empty.
     pub fn server(doing: impl Into<String>, error: ServerError) -> Self {
         let (text, kind) = (doing.into(), ErrorKind::Server);
         Self(Box::new(Inner { kind, text, server: Some(error), source: None }))
     }
 
-    /// The server's answer to the start-up of a session, told with address, role and database.
+    /// The server's error during session startup, with the address, role and database.
     pub(crate) fn startup(config: &Config, error: ServerError) -> Self {
         let (user, database) = (&config.user, &config.database);
         let place = format!("PostgreSQL at {} refused", config.address());
@@ -88,30 +88,30 @@ impl Error {
         Self(Box::new(Inner { kind, text, server: Some(error), source: None }))
     }
 
-    /// The same error, with what was being done in front of it.
+    /// The same error, prefixed with the operation that failed.
     pub fn while_doing(mut self, doing: &str) -> Self {
         let text = &self.0.text;
         self.0.text = if text.is_empty() { doing.to_owned() } else { format!("{doing}: {text}") };
         self
     }
 
-    /// What went wrong, coarsely.
+    /// The category of the error.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
-    /// The five characters of PostgreSQL's error code, when the server has spoken.
+    /// The SQLSTATE, if the error came from the server.
     pub fn sqlstate(&self) -> Option<&str> {
         self.0.server.as_ref().map(|server| server.sqlstate.as_str())
     }
 
-    /// The server's own report, when it has spoken.
+    /// The server's report, if the error came from the server.
     pub fn server_error(&self) -> Option<&ServerError> {
         self.0.server.as_ref()
     }
 
-    /// Whether the same attempt can succeed later without anybody changing anything: lost connections, restarts,
-    /// serialization failures, deadlocks, lock and statement timeouts, lack of resources.
+    /// Whether a retry can succeed without intervention: lost connections, restarts, serialization failures, deadlocks,
+    /// lock and statement timeouts, insufficient resources.
     pub fn is_transient(&self) -> bool {
         if let Some(code) = self.sqlstate() {
             return matches!(code.get(..2), Some("08" | "40" | "53" | "58"))
@@ -133,7 +133,7 @@ impl Error {
         }
     }
 
-    /// Bytes that the protocol does not allow here.
+    /// A protocol violation.
     pub(crate) fn protocol(text: impl Into<String>) -> Self {
         Self::new(ErrorKind::Protocol, text)
     }
@@ -150,7 +150,7 @@ impl Error {
         Self::with_source(kind, doing, Box::new(error))
     }
 
-    /// The server has closed the connection without a word.
+    /// The server closed the connection without sending an error.
     pub(crate) fn closed() -> Self {
         Self::new(ErrorKind::Closed, "the PostgreSQL server has closed the connection")
     }
@@ -177,7 +177,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// Line breaks become blanks: an error is one line of a log.
+/// Replaces line breaks with spaces, so that an error is one log line.
 fn one_line(text: &str) -> String {
     text.split(['\n', '\r'])
         .map(str::trim)
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn one_complete_line() {
+    fn a_server_error_is_formatted_on_one_line_with_detail_and_hint() {
         let error = Error::server("create slot \"a\"", server("55006"));
         let text = "create slot \"a\": ERROR 55006: no way (detail: because) (hint: do it)";
         assert_eq!(error.to_string(), text);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_is_in_the_line() {
+    fn an_io_error_includes_its_cause() {
         let error = Error::io("read", io::Error::new(io::ErrorKind::ConnectionReset, "reset"));
         assert_eq!((error.kind(), error.to_string()), (ErrorKind::Closed, "read: reset".into()));
     }

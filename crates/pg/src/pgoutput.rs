@@ -32,14 +32,14 @@ pub enum Message<'a> {
         /// When it was committed.
         commit_time: Timestamp,
     },
-    /// The transaction was applied here and comes from elsewhere; follows Begin.
+    /// The transaction was replicated from another origin; follows Begin.
     Origin {
         /// Where it was committed on its origin.
         lsn: Lsn,
         /// The replication origin's name.
         name: &'a str,
     },
-    /// A table as the changes that follow see it.
+    /// The description of a table for the changes that follow.
     Relation(Relation),
     /// A type that is not built in.
     Type {
@@ -52,9 +52,9 @@ pub enum Message<'a> {
     },
     /// Rows changed.
     Change(Change<'a>),
-    /// Something written by `pg_logical_emit_message`.
+    /// A message written by `pg_logical_emit_message`.
     LogicalMessage {
-        /// Whether it belongs to the transaction around it; others stand between transactions.
+        /// Whether it belongs to the enclosing transaction; other messages appear between transactions.
         transactional: bool,
         /// Its position in the WAL.
         lsn: Lsn,
@@ -65,7 +65,7 @@ pub enum Message<'a> {
     },
 }
 
-/// What [`peek`] sees.
+/// The result of [`peek`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peek<'a> {
     /// A transaction begins.
@@ -107,7 +107,7 @@ impl Iterator for RelationIds<'_> {
     }
 }
 
-/// Bytes that are no message of pgoutput, protocol version 1.
+/// An invalid pgoutput message (protocol version 1).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("pgoutput message '{tag}' is malformed at byte {offset}: {what}")]
 pub struct DecodeError {
@@ -115,11 +115,11 @@ pub struct DecodeError {
     pub tag: String,
     /// Where reading stopped, in bytes from the message's start.
     pub offset: usize,
-    /// What is wrong there.
+    /// The problem at that offset.
     pub what: &'static str,
 }
 
-/// Decodes one message as a whole.
+/// Decodes one complete message.
 ///
 /// Errors on anything but exactly one well-formed message; names must be UTF-8 (the stream's client encoding).
 pub fn decode(message: &[u8]) -> Result<Message<'_>, DecodeError> {
@@ -148,7 +148,7 @@ pub fn logical_message(prefix: &str, content: &[u8]) -> Vec<u8> {
     [b"M\x01", &[0; 8][..], prefix.as_bytes(), &[0], &length, content].concat()
 }
 
-/// Whether [`decode`] would read a message, told without keeping anything of it.
+/// Checks that [`decode`] would accept a message, without retaining its contents.
 ///
 /// # Errors
 /// As [`decode`].
@@ -161,7 +161,7 @@ pub fn check(message: &[u8]) -> Result<(), DecodeError> {
     }
 }
 
-/// [`read`] for what comes often.
+/// A fast path of [`read`] for frequent messages.
 fn skip(input: &mut Input<'_>) -> Result<(), &'static str> {
     let kind = input.rest.first().copied();
     match kind {
@@ -264,7 +264,7 @@ fn read<'a>(input: &mut Input<'a>) -> Result<Message<'a>, &'static str> {
     })
 }
 
-/// A cursor over a message; every read checks what is left.
+/// A cursor over a message; every read is bounds-checked.
 struct Input<'a> {
     message: &'a [u8],
     rest: &'a [u8],
@@ -323,7 +323,7 @@ impl<'a> Input<'a> {
         Ok(text)
     }
 
-    /// A schema's name; the stream abbreviates `pg_catalog` to nothing.
+    /// A schema name; the stream sends `pg_catalog` as an empty string.
     fn schema(&mut self) -> Result<&'a str, &'static str> {
         self.string().map(|name| if name.is_empty() { "pg_catalog" } else { name })
     }

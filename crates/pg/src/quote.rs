@@ -1,6 +1,6 @@
 //! Quotes identifiers and literals. All quoting of SQL text goes through this module.
 
-/// A quoted identifier: `"na""me"`. A NUL byte, which no identifier can hold, stays and is refused when sent.
+/// A quoted identifier: `"na""me"`. A NUL byte, which no identifier can contain, is kept and rejected when sent.
 pub fn ident(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -14,15 +14,15 @@ pub fn qualified(schema: &str, name: &str) -> String {
 pub fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
     if quoted.contains('\\') {
-        // A leading blank keeps the E from growing together with a word before it, as in `quote_literal`.
+        // A leading space keeps the E from joining a preceding word, as in `quote_literal`.
         format!(" E'{}'", quoted.replace('\\', "\\\\"))
     } else {
         format!("'{quoted}'")
     }
 }
 
-/// A template with its `{places}` filled, in one pass: what is put in is never taken for a place. A place for which
-/// there is nothing stays.
+/// Fills the `{places}` of a template in one pass, so that substituted values are never expanded. A placeholder without
+/// a value is left unchanged.
 pub fn fill(template: &str, parts: &[(&str, &str)]) -> String {
     let mut filled = String::with_capacity(template.len());
     let mut rest = template;
@@ -46,13 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_put_in_is_no_place() {
+    fn fill_does_not_expand_placeholders_in_substituted_values() {
         let parts = [("a", "{b}"), ("b", "{a}")];
         assert_eq!(fill("{a}, {b}, '{c}' {", &parts), "{b}, {a}, '{c}' {");
     }
 
     #[test]
-    fn quotes() {
+    fn identifiers_and_literals_are_quoted() {
         assert_eq!(ident("a\"b"), "\"a\"\"b\"");
         assert_eq!(qualified("S", "t"), "\"S\".\"t\"");
         assert_eq!(literal("it's"), "'it''s'");

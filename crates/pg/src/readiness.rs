@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Has the runtime watch a descriptor, for what `interest` says only.
+/// Registers a descriptor with the runtime, for `interest` only.
 ///
 /// # Errors
 /// The descriptor cannot be watched.

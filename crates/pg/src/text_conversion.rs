@@ -19,13 +19,13 @@ use crate::replication::with_value_settings;
 use crate::wire::backend::{self, Row, ServerError};
 use crate::wire::frontend;
 
-/// Values of so many bytes stay in binary form, too: several of them may be too long for a row.
+/// Values of this size also remain binary, because several of them can exceed the size limit of a row.
 pub const LARGE_BYTES: usize = 16 << 20;
 
-/// Values that one statement tells: it can have 1664 columns.
+/// The number of values that one statement converts. A result can have at most 1664 columns.
 const VALUES_MAX: usize = 1000;
 
-/// Up to which length values are told together: their texts cannot be too long then.
+/// Values up to this length are converted together, because their text forms cannot exceed the limit.
 const SHORT_BYTES: usize = 100;
 
 /// A session that converts rows to text format, on the server from which the rows came.
@@ -42,15 +42,15 @@ impl TextConverter {
         Ok(Self { connection, types: BTreeMap::new() })
     }
 
-    /// Notes what the rows of a relation that follow consist of.
+    /// Records the column types of a relation for the rows that follow.
     pub fn relation(&mut self, relation: &Relation) {
         let types = relation.columns.iter().map(|column| column.type_oid).collect();
         self.types.insert(relation.id, types);
     }
 
-    /// The same message of a row with its values in text form, and whether some are too long for that.
+    /// The same row message with its values in text form, and whether some values were too long to convert.
     ///
-    /// Errors when the message is malformed, or the server cannot tell a value for another reason.
+    /// Fails if the message is malformed, or if the server cannot convert a value for another reason.
     pub async fn row(&mut self, message: &[u8]) -> Result<(Bytes, bool)> {
         let malformed = |error: pgoutput::DecodeError| Error::protocol(error.to_string());
         let Message::Change(change) = pgoutput::decode(message).map_err(malformed)? else {
@@ -121,7 +121,7 @@ impl TextConverter {
     }
 }
 
-/// Whether the server could not make a text since it would be longer than 1 GiB.
+/// Whether the conversion failed because the text would exceed 1 GiB.
 pub fn is_too_long(error: &Error) -> bool {
     error.server_error().is_some_and(|error| match error.sqlstate.as_str() {
         "54000" => true,
@@ -131,7 +131,7 @@ pub fn is_too_long(error: &Error) -> bool {
     })
 }
 
-/// The rows of a change as they stand in its message, each with the letter in front of it.
+/// The tuples of a change in message order, each with its tag.
 fn tuples<'c, 'v>(change: &'c Change<'v>) -> Vec<(u8, &'c Tuple<'v>)> {
     let (old, new) = change.rows();
     let old = old.map(|old| match old {
@@ -149,7 +149,7 @@ fn binary<'v>(value: &Value<'v>) -> Option<&'v [u8]> {
     }
 }
 
-/// Appends a row with the letter in front of it. What `text` answers stands in the place of a value.
+/// Appends a tuple with its tag. The result of `text` replaces a value.
 pub(crate) fn put_tuple(
     message: &mut impl BufMut,
     kind: u8,

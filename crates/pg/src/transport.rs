@@ -137,7 +137,7 @@ async fn negotiate_tls(config: &Config, host: &str, mut stream: TcpStream) -> Re
     let mut request = BytesMut::new();
     postgres_protocol::message::frontend::ssl_request(&mut request);
     stream.write_all(&request).await.map_err(broken)?;
-    // Exactly one byte is read before the handshake: nothing an attacker slipped in front of it is ever used.
+    // Exactly one byte is read before the handshake, so that injected plaintext is never used.
     match stream.read_u8().await.map_err(broken)? {
         b'S' => {}
         b'N' if config.tls.mode == SslMode::Prefer => return Ok(Socket::Tcp(stream)),
@@ -218,7 +218,7 @@ impl AsyncWrite for Socket {
 }
 
 impl ReadHalf {
-    /// Reads what is there into the free room of `buffer`; zero at the end. Cancel safe.
+    /// Reads available data into the spare capacity of `buffer`; returns zero at EOF. Cancel safe.
     pub(crate) async fn read(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
         match self {
             Self::Tcp(half) => half.read_buf(buffer).await,
@@ -227,7 +227,7 @@ impl ReadHalf {
         }
     }
 
-    /// Until the next read nobody need be woken by what arrives.
+    /// Suspends wakeups for incoming data until the next read.
     pub(crate) fn rest(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(_) | Self::Tls(_) => Ok(()),
@@ -237,7 +237,7 @@ impl ReadHalf {
 }
 
 impl WriteHalf {
-    /// Writes and removes a prefix of `buffer`; zero when the connection takes no more. Cancel safe.
+    /// Writes and removes a prefix of `buffer`; returns zero if the connection accepts no more. Cancel safe.
     pub(crate) async fn write(&mut self, buffer: &mut impl Buf) -> io::Result<usize> {
         match self {
             Self::Tcp(half) => half.write_buf(buffer).await,
@@ -246,7 +246,7 @@ impl WriteHalf {
         }
     }
 
-    /// Sends what the TLS layer holds back.
+    /// Flushes the data buffered by the TLS layer.
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(_) | Self::Unix(_) => Ok(()),
@@ -254,7 +254,7 @@ impl WriteHalf {
         }
     }
 
-    /// Tells the server that nothing more comes.
+    /// Shuts down the write direction.
     pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(half) => half.shutdown().await,

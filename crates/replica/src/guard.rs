@@ -253,7 +253,7 @@ async fn has_commit_record(client: &client::Client, mark: CommitFingerprint) -> 
         if mark.is(header.commit_lsn, header.commit_time, header.xid)))
 }
 
-/// The WAL does not hold a transaction that is known to have been published.
+/// The WAL does not contain a transaction that is known to have been published.
 pub fn other_history(lsn: Lsn, whence: &str) -> SafetyCheckError {
     SafetyCheckError(format!(
         "the WAL of this server has no transaction at {lsn} matching the one that {whence}: the server was replaced by \

@@ -91,19 +91,19 @@ pub use wire::handover::Clients;
 pub struct Environment {
     /// This agent's node.
     pub own: NodeId,
-    /// What the cluster has agreed on.
+    /// The cluster state.
     pub state: watch::Receiver<Arc<ClusterState>>,
-    /// What gossip sees.
+    /// The gossip view.
     pub view: watch::Receiver<Arc<gossip::View>>,
-    /// The server beside this agent, if its clients may be let in by it.
+    /// The local server, if it can be used to authenticate clients.
     pub local: Option<LocalServer>,
     /// Reports the DDL of that server, and admits roles whose password has changed.
     pub postgres: Option<postgres::Handle>,
     /// Records the node of the clients' replication slots.
     pub raft: Option<synapsedb_cluster::raft::Handle>,
-    /// The way to the other agents.
+    /// The connections to the other agents.
     pub peers: Option<peers::Handle>,
-    /// Says how far the members are, and what became of transactions.
+    /// Reports the positions of the members and the outcomes of transactions.
     pub replication: Option<Arc<dyn ReplicationService>>,
     /// Commits the transactions whose `synapsedb.commit_scope` is not `local`.
     pub transactions: Option<Arc<dyn TransactionService>>,
@@ -113,15 +113,15 @@ pub struct Environment {
     pub databases: Option<Arc<dyn DatabaseService>>,
     /// Describes the distributed tables, and lets their owners catch up with each other.
     pub shards: Option<Arc<dyn ShardService>>,
-    /// Answers clients that ask for TLS; without it they are told that there is none.
+    /// The TLS configuration for clients; without it, TLS requests are declined.
     pub tls: Option<tls::clients::Files>,
     /// Whether unencrypted connections are rejected.
     pub tls_required: bool,
-    /// The authorities that servers' certificates are checked against, unless the configuration names others.
+    /// The CAs that verify server certificates, unless the configuration names others.
     pub authorities: Arc<arc_swap::ArcSwap<RootCertStore>>,
-    /// Reads the agent's file again.
+    /// Rereads the agent's configuration file.
     pub read_again: ConfigLoader,
-    /// For trying and testing: who has the password that everybody knows is not asked for it.
+    /// Development mode: roles that have the default password are not asked for it.
     pub development: bool,
 }
 
@@ -172,8 +172,8 @@ impl Environment {
 /// Binds the endpoints.
 ///
 /// # Errors
-/// An address cannot be bound, for instance because another program has taken the port; names the endpoint, the
-/// address and what to do. Or a file of the configuration cannot be used; names it.
+/// An address cannot be bound, for example because the port is in use; the error names the endpoint, the address and
+/// the remedy. Or a configured file is unusable; the error names it.
 pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>> {
     config.validate_hba()?;
     let mut registry = Registry::default();
@@ -197,7 +197,7 @@ pub fn new(config: Config, environment: Environment) -> Result<Component<Handle>
     let reloader = Reloader::new(ActiveConfig::new(config), read_again);
     let permit = Permit::default();
     if peers.is_none() {
-        // Nobody could grant a lease.
+        // There is no component that could grant a lease.
         permit.give_unlimited();
     }
     let cluster = Cluster {

@@ -46,7 +46,7 @@ pub(crate) enum RefusalReason {
     Password,
     /// `router.hba` does not admit the client.
     HostRule,
-    /// The client left before it was in.
+    /// The client disconnected before the login completed.
     Gone,
     Draining,
 }
@@ -96,7 +96,7 @@ pub(crate) enum EndedBy {
     Draining,
     /// By an operator.
     Killed,
-    /// What it listened through was lost, or it did not read what it heard.
+    /// Its shared listener was lost, or it did not read its notifications.
     Deaf,
 }
 
@@ -120,7 +120,7 @@ pub(crate) struct Metrics {
     opened: Family<ByEndpoint, Counter>,
     ended: Family<ByReason, Counter>,
     refused: Family<ByReason, Counter>,
-    /// By endpoint: those that were denied, and those that broke the protocol.
+    /// By endpoint: the denied connections, and those that violated the protocol.
     denied: [AtomicU64; Endpoint::COUNT],
     malformed: [AtomicU64; Endpoint::COUNT],
     connect_failures: Family<ByNode, Counter>,
@@ -251,7 +251,7 @@ impl Metrics {
         self.connect_failures_all.inc();
     }
 
-    /// Sessions that began at the endpoint; connections that were denied there, and that broke the protocol.
+    /// The sessions started at the endpoint, the denied connections, and the protocol violations.
     pub(crate) fn arrivals(&self, endpoint: Endpoint) -> (u64, u64, u64) {
         let place = endpoint as usize;
         let of = |counters: &[AtomicU64; Endpoint::COUNT]| counters[place].load(Ordering::Relaxed);

@@ -40,21 +40,21 @@ use crate::wire::handover::Ticket;
 use crate::wire::listen::Listeners;
 use crate::wire::socket::Socket;
 
-/// Between two looks of the workers at what has been idle for too long.
+/// The interval between the workers' checks for idle timeouts.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The console's averages are those of so many sweeps.
+/// The console's averages cover this many sweeps.
 const SWEEPS_OF_PERIOD: u32 = 60;
-/// So long a connection may be idle that no client can want: PostgreSQL waits five seconds for the sessions of a
-/// database that is to be dropped.
+/// The idle timeout of a connection that no client can need. PostgreSQL waits five seconds for the sessions of a
+/// database that is being dropped.
 const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
 /// The same for the main database, which cannot be dropped, unless idle connections count against a connection limit.
 const MAIN_CLIENTLESS_MAX: Duration = Duration::from_secs(30);
-/// A client that has asked within this time is expected to ask again soon.
+/// A client that has sent a request within this time is expected to send another soon.
 const BUSY_WITHIN: Duration = Duration::from_millis(200);
-/// After a failed accept (no file descriptor left, mostly): a rest instead of a spin.
+/// The delay after a failed accept (usually for lack of file descriptors), which avoids a busy loop.
 const ACCEPT_REST: Duration = Duration::from_millis(100);
 
-/// How many threads serve clients: PostgreSQL wants the other cores.
+/// The number of threads that serve clients. The other cores are left to PostgreSQL.
 pub(super) fn workers(config: &Config) -> usize {
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let wanted = if config.workers == 0 { cores / 2 } else { config.workers };
@@ -65,9 +65,9 @@ pub(super) fn workers(config: &Config) -> usize {
 pub(super) struct WorkerResources {
     pub(super) overview: Arc<Overview>,
     pub(super) dialer: Arc<Dialer>,
-    /// For each worker, where its clients connect.
+    /// The listening sockets of each worker.
     pub(super) listeners: Vec<Listeners>,
-    /// For each worker, what it is told.
+    /// The command receiver of each worker.
     pub(super) commands: Vec<mpsc::UnboundedReceiver<Command>>,
 }
 
@@ -79,7 +79,7 @@ pub struct Task(WorkerResources);
 struct SharedState {
     overview: Arc<Overview>,
     dialer: Arc<Dialer>,
-    /// Connections of clients, those included that have not said who they are.
+    /// The client connections, including those that have not sent a startup packet.
     running: Arc<AtomicUsize>,
 }
 
@@ -88,10 +88,10 @@ impl Task {
         Self(parts)
     }
 
-    /// Serves clients until `stop`, then ends the sessions within `drain_ms` and a little.
+    /// Serves clients until `stop`, then ends the sessions within slightly more than `drain_ms`.
     ///
     /// # Errors
-    /// A thread cannot be made, or a worker cannot begin. What goes wrong with one session ends that session.
+    /// A thread cannot be created, or a worker cannot start. An error in one session ends only that session.
     pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
         let WorkerResources { overview, dialer, listeners, commands } = self.0;
         Capacity::of(&overview.config()).warn_if_reduced(&overview.config());
@@ -115,7 +115,7 @@ impl Task {
                 tls.follow(Duration::from_millis(interval), &stop).await;
             }
         };
-        // By a timer of its own, every wait of a worker for its clients and servers would have an end to set.
+        // With its own timer, a worker would have to set a timeout for every wait on its sockets.
         let sweeping = async {
             loop {
                 tick::rest(SWEEP_INTERVAL).await;
@@ -123,7 +123,7 @@ impl Task {
             }
         };
         let ddl = schema_version::follow_server(&overview.cluster);
-        // The workers say when it ends.
+        // The workers determine when it ends.
         tokio::select! {
             _ = async { tokio::join!(drain, certificates, sweeping, ddl) } => Ok(()),
             ended = all => ended.map(drop),
@@ -131,7 +131,7 @@ impl Task {
     }
 }
 
-/// Starts a worker; the receiver gets what it ended with.
+/// Starts a worker; the receiver gets its result.
 fn start(
     shared: SharedState,
     index: u16,
@@ -139,7 +139,7 @@ fn start(
     commands: mpsc::UnboundedReceiver<Command>,
 ) -> anyhow::Result<oneshot::Receiver<anyhow::Result<()>>> {
     let (ended, end) = oneshot::channel();
-    // Its timers serve the worker, too, and it finds the servers' names.
+    // The runtime also provides the worker's timers and resolves the servers' names.
     let runtime = Handle::current();
     let work = move || {
         let _context = runtime.enter();
@@ -170,7 +170,7 @@ async fn run(
     let split = listeners.split.map(listen).transpose()?;
     let thread = Rc::new(Thread::new(shared, index, Rc::clone(&events)));
     events.spawn(Rc::clone(&thread).follow());
-    // To the very end: sessions that drain can still be seen, and cancelled.
+    // These run until the end, so that draining sessions can still be listed and canceled.
     events.spawn(Rc::clone(&thread).obey(commands));
     let accepting = async {
         tokio::join!(
@@ -194,7 +194,7 @@ async fn run(
             return thread.hand_over(all).await;
         }
     }
-    // Connections that the kernel had taken for us are answered, not reset.
+    // Connections in the listen queue get a response instead of a reset.
     thread.accept_waiting(Endpoint::Read, &read);
     thread.accept_waiting(Endpoint::Write, &write);
     if let Some(split) = &split {
@@ -223,7 +223,7 @@ struct Thread {
     shared: SharedState,
     index: u16,
     acceptor: Rc<Acceptor>,
-    /// Since the console's averages began anew.
+    /// The number of sweeps in the current period of the console's averages.
     sweeps: Cell<u32>,
 }
 
@@ -244,8 +244,8 @@ impl Thread {
         &self.acceptor.worker
     }
 
-    /// Tells the sessions that the agent stops. A busy client is told behind its next answer: at other times it may
-    /// just be sending, and would get an error where its pool could have opened another connection.
+    /// Notifies the sessions that the agent is stopping. A busy client is notified after its next response. At other
+    /// times it may be sending, and would get an error where its pool could have opened another connection.
     fn dismiss(&self) {
         for entry in self.worker().sessions.borrow().values() {
             let is_busy = entry.asked.get().is_some_and(|asked| asked.elapsed() < BUSY_WITHIN);
@@ -256,7 +256,7 @@ impl Thread {
         }
     }
 
-    /// Leaves listeners and sessions for the next agent, until this one stops.
+    /// Hands listeners and sessions over to the next agent, until this agent stops.
     async fn hand_over(
         &self,
         listeners: impl Iterator<Item = (Endpoint, &Listener)>,
@@ -301,7 +301,7 @@ impl Thread {
         Ok(())
     }
 
-    /// Takes clients in.
+    /// Accepts clients.
     async fn accept(&self, endpoint: Endpoint, listener: &Listener) {
         loop {
             self.acceptor.wait_for_slot().await;
@@ -318,14 +318,14 @@ impl Thread {
         }
     }
 
-    /// Takes in what the kernel has taken for us already.
+    /// Accepts the connections that are already in the listen queue.
     fn accept_waiting(&self, endpoint: Endpoint, listener: &Listener) {
         while let Some(stream) = listener.accept_now() {
             self.begin(endpoint, stream);
         }
     }
 
-    /// A client is a task of its own until it is a session, which is another.
+    /// A client's login runs in one task, and its session in another.
     fn begin(&self, endpoint: Endpoint, stream: Tcp) {
         let Some(starting) = self.acceptor.take_slot() else {
             self.shared.overview.metrics.refused(endpoint, RefusalReason::TooManyStartups);
@@ -337,7 +337,7 @@ impl Thread {
         self.worker().servers.events.spawn(async move {
             let welcome = login::come_in(Rc::clone(&acceptor), endpoint, stream, starting).await;
             match welcome {
-                // An idle session keeps nothing of what it took to come in.
+                // An idle session retains none of the memory of its login.
                 Some(LoginOutcome::Session(session, slot)) => events.spawn(async move {
                     session.run().await;
                     drop((slot, running));
@@ -351,7 +351,7 @@ impl Thread {
         });
     }
 
-    /// Follows the cluster's state and what gossip sees.
+    /// Follows the cluster state and the gossip view.
     async fn follow(self: Rc<Self>) {
         let routes = &self.worker().routes;
         let (mut state, mut view) = (routes.cluster.state.clone(), routes.cluster.view.clone());
@@ -386,7 +386,7 @@ impl Thread {
         }
     }
 
-    /// Does what it is told.
+    /// Executes commands.
     async fn obey(self: Rc<Self>, mut commands: mpsc::UnboundedReceiver<Command>) {
         while let Some(command) = commands.recv().await {
             match command {
@@ -420,7 +420,7 @@ impl Thread {
         }
     }
 
-    /// Looks at what has been idle for too long.
+    /// Checks for idle timeouts.
     fn sweep(&self) {
         let (servers, cluster) = (&self.worker().servers, &self.worker().routes.cluster);
         let idle_max = Duration::from_millis(servers.config().server_idle_timeout_ms);
@@ -453,8 +453,8 @@ impl Thread {
         self.publish();
     }
 
-    /// Opens what the pools of an account lack, at every node that a client may be sent to: so the first clients after
-    /// a quiet time need not wait for a connection.
+    /// Opens the missing connections of an account's pools on every node that a client may be routed to, so that the
+    /// first clients after an idle period need not wait.
     fn fill_pools(&self, account: &Rc<Account>) {
         let routes = &self.worker().routes;
         if connections_min(&routes.servers, account) == 0 || account.is_held() {
@@ -478,15 +478,15 @@ impl Thread {
         }
     }
 
-    /// Tells the rest of the agent what goes on.
+    /// Publishes a snapshot for the rest of the agent.
     fn publish(&self) {
         self.shared.overview.publish(self.index, Snapshot::of(self.worker()));
     }
 }
 
-/// So many connections a pool of the account has at the least. None while nobody has proved to be the role, after the
-/// server has refused one that was to be opened ahead, or while the database may be about to be dropped: then the next
-/// login begins it anew. None either where every client has a connection of its own.
+/// The minimum size of the account's pools. It is zero before any client has authenticated, after the server has
+/// refused a connection opened in advance, and while the database may be about to be dropped; the next login restores
+/// it. It is also zero if every client has a dedicated connection.
 fn connections_min(servers: &Servers, account: &Account) -> usize {
     if account.is_warm() && account.pooling.get().mode != PoolMode::Session {
         servers.part_of(servers.config().pool_size_min)
@@ -495,14 +495,14 @@ fn connections_min(servers: &Servers, account: &Account) -> usize {
     }
 }
 
-/// Carries an order out: the number of server connections that are open in the databases it is about, or of sessions
-/// that were ended.
+/// Executes an admin command. Returns the number of open server connections in the affected databases, or of terminated
+/// sessions.
 fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
     if matches!(order, AdminCommand::Reload) {
         worker.routes.reroute();
     }
     if let AdminCommand::Writing(node) | AdminCommand::Working(node) = order {
-        // Whoever asks goes by what the cluster has agreed on by now.
+        // The caller relies on the current cluster state.
         worker.routes.reroute();
         let sessions = worker.sessions.borrow();
         let counts = if matches!(order, AdminCommand::Writing(_)) {
@@ -552,7 +552,7 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
             entry.tell(EndRequest::Killed);
             ended += 1;
         }
-        // A connection that a session has for itself is in no pool.
+        // A dedicated connection is not in any pool.
         if entry.dedicated.get() && order.is_about(database) && entry.current.borrow().is_some() {
             open += 1;
         }
@@ -560,7 +560,7 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
     if matches!(order, AdminCommand::KillClient(_)) { ended } else { open }
 }
 
-/// Cancels what a session works on, if there is such a session, with such a key, and it works.
+/// Cancels a session's running statement, if the session exists and the key matches.
 async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
     let target = {
         let sessions = worker.sessions.borrow();

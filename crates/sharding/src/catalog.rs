@@ -10,7 +10,7 @@ use synapsedb_cluster::replication_service::ReplicationService as _;
 use synapsedb_cluster::shard_service::{Catalog, Key};
 use synapsedb_core::shard::placement::Placements;
 use synapsedb_core::shard::schema::Schema;
-use synapsedb_pg::sql::effects::{Analyzer, DEFINITIONS_SQL};
+use synapsedb_pg::sql::effects::{Analyzer, DEFINITIONS_SQL, Definition};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -83,12 +83,14 @@ fn parse(text: &CatalogText, analyzer: &mut Analyzer) -> Result<Catalog> {
     let Some(json) = &text.json else { return Ok(Catalog::default()) };
     let (keys, definitions, has_deferred_triggers, partial): (
         HashMap<String, Key>,
-        Vec<_>,
+        Vec<Definition>,
         bool,
         Option<Schema>,
     ) = serde_json::from_str(json)?;
+    let routines = definitions.iter().filter(|(kind, ..)| kind == "routine");
     Ok(Catalog {
         keys,
+        routines: routines.map(|(_, name, _)| name.clone()).collect(),
         objects: analyzer.analyze(&definitions),
         has_deferred_triggers,
         partial: partial.map(Arc::new),

@@ -5,7 +5,7 @@
 //! after it has applied every earlier write to that shard.
 //!
 //! **Layers:** `gathering` · `installed` · `owner` ←
-//! `routing` ← `agent` ← `catalog` · `catch_up` · `notifications` · `report` · `suggest` ·
+//! `routing` ← `agent` ← `catalog` · `catch_up` · `lock_requests` · `notifications` · `report` · `suggest` ·
 //! `move_job` · `redundancy` ← `gate` · `lease` · `remote` · `replica` ← `service` · `balancer` · `placer` ← `api`
 
 mod agent;
@@ -17,6 +17,7 @@ mod gate;
 mod gathering;
 pub mod installed;
 mod lease;
+mod lock_requests;
 mod move_job;
 mod notifications;
 mod owner;
@@ -80,6 +81,7 @@ pub fn database(
                 grantor.run(),
                 replica.run(),
                 report::run(&agent),
+                lock_requests::sweep(&agent),
                 catalog::run(&agent)
             );
         },

@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::runtime::tick::lease_clock_ms;
-use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_cluster::shard_service::Round;
 use synapsedb_core::ids::Epoch;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_replication::READ_LEASE;
@@ -49,7 +49,7 @@ impl Default for Owner {
     }
 }
 
-type CatchUpResult = Result<Arc<Catalog>, Arc<anyhow::Error>>;
+type CatchUpResult = Result<Round, Arc<anyhow::Error>>;
 
 /// Times are those of the lease clock.
 #[derive(Default)]
@@ -63,7 +63,7 @@ struct Lease {
 
 impl Owner {
     /// The result of a request that started after `time`.
-    pub(crate) fn result_after(&self, time: Instant) -> Option<Result<Arc<Catalog>>> {
+    pub(crate) fn result_after(&self, time: Instant) -> Option<Result<Round>> {
         let (_, result) = self.last.borrow().clone().filter(|(started, _)| *started > time)?;
         Some(result.map_err(|error| anyhow!("{error:#}")))
     }
@@ -73,8 +73,8 @@ impl Owner {
     pub(crate) async fn catch_up(
         &self,
         time: Instant,
-        request: impl Future<Output = Result<Arc<Catalog>>>,
-    ) -> Result<Arc<Catalog>> {
+        request: impl Future<Output = Result<Round>>,
+    ) -> Result<Round> {
         let mut last = self.last.subscribe();
         let is_needed = || *self.started.lock() <= Some(time);
         if is_needed()

@@ -10,11 +10,13 @@ use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use synapsedb_cluster::handles::ClusterHandles;
-use synapsedb_cluster::shard_service::{Catalog, ShardService, Ticket, TicketRequest};
+use synapsedb_cluster::shard_service::{Catalog, Round, ShardService, Ticket, TicketRequest};
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
+use synapsedb_core::state::Level;
+use synapsedb_core::version::VersionVector;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -31,6 +33,8 @@ use crate::{catalog, catch_up};
 
 /// Takes the version of the caller's shard map and the digest of its catalog. Returns the catalog if it differs.
 const CATCH_UP: &str = "shards.catch_up";
+/// The same, but also returns the positions that the node shows. Agents before [`Level::CONTAINMENT`] lack it.
+const ROUND: &str = "shards.round";
 
 /// The sharding manager of this node.
 #[derive(Clone)]
@@ -68,6 +72,9 @@ impl Handle {
     pub(crate) fn serve(&self, agent: &Arc<Agent>) -> (Arc<Relay>, Arc<Tickets>, Arc<Grantor>) {
         catch_up::serve(agent);
         agent.cluster.peers.serve_json(CATCH_UP, agent, async |agent, _, request| {
+            Ok(respond(&agent, request).await.map_err(|error| format!("{error:#}"))?.0)
+        });
+        agent.cluster.peers.serve_json(ROUND, agent, async |agent, _, request| {
             respond(&agent, request).await.map_err(|error| format!("{error:#}"))
         });
         let tickets = Tickets::serve(agent, self.0.data_dir.clone());
@@ -152,31 +159,28 @@ impl Handle {
             .await
     }
 
-    async fn request(self, database: DatabaseId, node: NodeId) -> Result<Arc<Catalog>> {
-        let (cluster, routing) = (&self.0.cluster, self.routing(database));
+    async fn request(self, database: DatabaseId, node: NodeId) -> Result<Round> {
+        let (cluster, routing, started) = (&self.0.cluster, self.routing(database), Instant::now());
         let relay = self.0.relays.lock().get(&database).and_then(Weak::upgrade);
         if let Some(relay) = &relay {
             relay.announce_changes().await;
         }
-        let (digest, known) = routing.analyzed.lock().clone();
-        let version = cluster
-            .raft
-            .state()
-            .shards_in(database)
-            .context("the database has been dropped")?
-            .version;
-        let changed = if node == cluster.identity.node {
+        let ((digest, known), state) = (routing.analyzed.lock().clone(), cluster.raft.state());
+        let version = state.shards_in(database).context("the database has been dropped")?.version;
+        let (request, peers) = ((version, digest), cluster.peers.of_database(database));
+        let (changed, seen) = if node == cluster.identity.node {
             let relay = relay.context("the replication of the database is not running")?;
-            respond(&relay.agent, (version, digest)).await?
+            respond(&relay.agent, request).await?
+        } else if state.level >= Level::CONTAINMENT {
+            peers.call_json(node, ROUND, &request, 6 * ATTEMPT).await?
         } else {
-            cluster
-                .peers
-                .of_database(database)
-                .call_json(node, CATCH_UP, &(version, digest), 6 * ATTEMPT)
-                .await?
+            (peers.call_json(node, CATCH_UP, &request, 6 * ATTEMPT).await?, None)
         };
-        let Some(text) = changed else { return Ok(known) };
-        catalog::adopt(&routing, Arc::new(text)).await
+        let catalog = match changed {
+            Some(text) => catalog::adopt(&routing, Arc::new(text)).await?,
+            None => known,
+        };
+        Ok(Round { catalog, started, seen })
     }
 }
 
@@ -194,7 +198,7 @@ impl ShardService for Handle {
         database: DatabaseId,
         node: NodeId,
         time: Instant,
-    ) -> BoxFuture<'_, Result<Arc<Catalog>>> {
+    ) -> BoxFuture<'_, Result<Round>> {
         let owner = self.routing(database).owner(node);
         if let Some(result) = owner.result_after(time) {
             return Box::pin(std::future::ready(result));
@@ -298,7 +302,10 @@ impl Drop for OpenTicket {
     }
 }
 
-async fn respond(agent: &Agent, (version, digest): (u64, u64)) -> Result<Option<CatalogText>> {
+async fn respond(
+    agent: &Agent,
+    (version, digest): (u64, u64),
+) -> Result<(Option<CatalogText>, Option<VersionVector>)> {
     let caught_up = async {
         agent.gathering.join(catch_up::with_owners_at(agent, Instant::now())).await?;
         let version = version.max(agent.state().shards.version);
@@ -306,5 +313,6 @@ async fn respond(agent: &Agent, (version, digest): (u64, u64)) -> Result<Option<
         catalog::load(agent).await
     };
     let text = timeout(5 * ATTEMPT, caught_up).await.context("replication is lagging")??;
-    Ok((text.digest != digest).then(|| CatalogText::clone(&text)))
+    let changed = (text.digest != digest).then(|| CatalogText::clone(&text));
+    Ok((changed, Some(agent.replication.applied().visible())))
 }

@@ -36,9 +36,9 @@ pub struct Reader {
 /// A frame for a reader that does not need the contents of large ones.
 #[derive(Debug)]
 pub enum Piece {
-    /// It was read and verified.
+    /// A frame that was read and verified.
     Frame(Frame),
-    /// It holds one large message.
+    /// A frame that holds one large message.
     Large(LargeFrame),
 }
 

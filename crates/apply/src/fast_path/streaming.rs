@@ -68,7 +68,8 @@ impl FastPath {
         pipeline.recent.node.metrics.early_transactions.inc();
         self.record_commit(pipeline, &header);
         let writer = history_writer(pipeline.source.origin, &header);
-        let is_truncated = |table| pipeline.recent.history().is_truncated_unseen(table, &writer);
+        let is_truncated =
+            |table| recent::note_inserter(&mut pipeline.recent.history(), table, &writer);
         if tables.into_iter().any(is_truncated) {
             return Err(pipeline.input.refuse_conflict());
         }

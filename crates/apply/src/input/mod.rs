@@ -136,7 +136,8 @@ impl<'a> Input<'a> {
         self.recent.history().abort_apply(self.source.origin);
     }
 
-    /// Records a commit in the conflict history. The transaction is in flight until it is applied or the input rewinds.
+    /// Records a commit in the conflict history. The transaction is in flight until it is applied, the input rewinds,
+    /// or the progress is verified.
     pub(crate) fn record_commit(&self, history: &mut History, header: &Header, is_alone: bool) {
         history.start_apply(self.source.origin, header.commit_lsn);
         recent::note_commit(history, self.source.origin, header, is_alone);
@@ -185,12 +186,6 @@ impl<'a> Input<'a> {
     /// The error that sends a transaction with a possible conflict to the slow path.
     pub(crate) fn refuse_conflict(&self) -> ApplyError {
         self.refuse("the transaction conflicts with a concurrent write")
-    }
-}
-
-impl Drop for Input<'_> {
-    fn drop(&mut self) {
-        self.recent.history().abort_apply(self.source.origin);
     }
 }
 

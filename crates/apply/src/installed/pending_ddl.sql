@@ -52,8 +52,8 @@ begin
         array(select a.attname from unnest(i.indkey::int2[]) with ordinality k (attnum, place)
             join pg_attribute a on (a.attrelid, a.attnum) = (t.oid, k.attnum)
             where k.place <= i.indnkeyatts order by k.place) as columns,
-        array(select distinct format_type(literal[1]::oid, null)
-            from regexp_matches(concat(i.indexprs, i.indpred), ':consttype (\d+)', 'g') literal) as literal_types
+        array(select distinct format_type(literal, null)
+            from synapsedb.tree_constant_types(concat(i.indexprs, i.indpred)) literal) as literal_types
         into strict built
         from pg_index i join pg_class c on c.oid = i.indexrelid join pg_class t on t.oid = i.indrelid
         join pg_namespace n on n.oid = c.relnamespace left join pg_tablespace s on s.oid = c.reltablespace

@@ -77,13 +77,13 @@ begin
         where k.oid = any (checks)
             and (k.contypid = 0 or pg_has_role((select relowner from pg_class where oid = relation),
                 (select typowner from pg_type where oid = k.contypid), 'usage')
-                or k.conbin::text ~ '^[{]NULLTEST :arg [{]COERCETODOMAINVALUE [^}]*[}] :nulltesttype 1 :argisrow false')
-            and (k.contypid <> 0 and not k.convalidated or k.conbin::text ~ '[{](SQLVALUEFUNCTION|COERCEVIAIO|JSONEXPR) '
-                or k.contypid <> 0 and k.conbin::text ~ '[{]((NULL|BOOLEAN)TEST|(COALESCE|CASE|DISTINCT|MINMAX)EXPR) '
+                or synapsedb.tree_is_not_null_check(k.conbin::text))
+            and (k.contypid <> 0 and not k.convalidated or synapsedb.tree_has_node(k.conbin::text, 'SQLVALUEFUNCTION|COERCEVIAIO|JSONEXPR')
+                or k.contypid <> 0 and synapsedb.tree_has_node(k.conbin::text, '(NULL|BOOLEAN)TEST|(COALESCE|CASE|DISTINCT|MINMAX)EXPR')
                 or exists (
-                    select from regexp_matches(k.conbin::text, ':(?:op)?funcid ([0-9]+)', 'g') called
+                    select from synapsedb.tree_calls(k.conbin::text) called
                     where (select p.provolatile <> 'i' or k.contypid <> 0 and (p.oid >= 16384 or not p.proisstrict)
-                        from pg_proc p where p.oid = called[1]::oid)))
+                        from pg_proc p where p.oid = called.function)))
         order by k.oid);
 end
 $checks$;

@@ -324,12 +324,12 @@ impl<'a> Pipeline<'a> {
                 }
                 Delivery::AwaitClock { us } => {
                     let us = u64::try_from(us).unwrap_or(0);
-                    self.wait(sleep(Duration::from_micros(us))).await?;
+                    self.await_clock(Duration::from_micros(us)).await?;
                 }
                 Delivery::ClockSkew { us } => {
                     self.recent.node.activity.clock_skew(origin, us);
                     self.recent.node.metrics.clock_skew_waits.inc();
-                    self.wait(sleep(CLOCK_RECHECK)).await?;
+                    self.await_clock(CLOCK_RECHECK).await?;
                 }
             }
         }
@@ -414,6 +414,11 @@ impl<'a> Pipeline<'a> {
         let Some((prefix, content)) = user_message::decode(raw) else { return Ok(()) };
         let parameters = [prefix, &content].map(|text| Parameter::Text(text.as_bytes()));
         self.session.queue(user_message::EMIT, &parameters)
+    }
+
+    async fn await_clock(&mut self, duration: Duration) -> ApplyResult<()> {
+        self.recent.node.activity.waiting_for_clock(self.source.origin, Instant::now() + duration);
+        self.wait(sleep(duration)).await.map(drop)
     }
 
     /// Reports that the origin is applied through `lsn`. `ineffective` counts the changes that affected no row.

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_replaced() {
+    fn replace_overwrites_an_element_and_returns_its_old_value() {
         let of = |numbers: [i64; 3]| {
             let mut array = Array::new(Element::Timestamptz);
             numbers.iter().for_each(|number| array.push_binary(&number.to_be_bytes()));

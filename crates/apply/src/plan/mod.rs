@@ -411,7 +411,7 @@ impl Plan {
             let LocalColumn { name, type_name, .. } = &column.local;
             let (name, value) = (quote::ident(name), column.local.value(place, number));
             if column.compared() {
-                // An update may not set it: a row with another value takes the slow path.
+                // An update cannot assign the column, so a row with another value takes the slow path.
                 let _ = write!(compared, " and t.{name} = {value}");
             } else if is_kept(column) && !self.primary_key {
                 // The old row, by which it is found, has the value. The parameter must still be used.

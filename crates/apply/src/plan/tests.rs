@@ -131,7 +131,7 @@ fn a_table_with_a_key_compares_versions() {
 }
 
 #[test]
-fn many_rows_of_a_table_with_a_key_are_counted() {
+fn batch_statements_for_a_table_with_a_key_check_the_row_count() {
     let mut plan = keyed();
     sql(
         &mut plan,
@@ -174,7 +174,7 @@ fn many_rows_of_a_table_with_a_key_are_counted() {
 }
 
 #[test]
-fn a_table_without_a_key_is_found_by_its_whole_row() {
+fn rows_of_a_table_without_a_key_are_matched_on_all_columns() {
     let columns = vec![column("a", true), column("b", true)];
     let here = [local("a", "integer", false), local("b", "json", false)];
     let mut plan = Plan::new(
@@ -406,7 +406,7 @@ fn changes_that_keep_their_primary_key_are_batched() {
 }
 
 #[test]
-fn an_evicted_statement_does_not_take_the_name_of_another() {
+fn an_evicted_statement_does_not_reuse_the_name_of_another_statement() {
     let mut plan = keyed();
     let (insert, _) = plan.statement(&Shape::Insert);
     let (delete, _) = plan.statement(&Shape::Delete);

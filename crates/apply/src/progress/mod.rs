@@ -56,14 +56,18 @@ pub fn aborts_advance_progress(node: &ThisNode) -> bool {
 /// Corrects the progress of the worker's replication origin. Returns whether the progress was rewound.
 ///
 /// # Errors
-/// The server or the spool cannot be read, or an abandoned session does not release the replication origin.
+/// The server or the spool cannot be read, an abandoned session does not release the replication origin, or
+/// transactions with equal commit times cannot be distinguished.
 pub async fn settle_progress(recent: &RecentWrites, source: &Source) -> Result<bool> {
     let mut observed = recent.spools.own_vector();
     if !source.is_restored {
         observed.merge(&recent.node.applied.visible());
     }
     let (node, observed) = (&recent.node, observed.get(source.origin));
-    verify_progress(node, node.database(), source, observed, Some(recent)).await
+    let is_rewound = verify_progress(node, node.database(), source, observed, Some(recent)).await?;
+    // Until it released the replication origin, an abandoned session could still commit its pipelined transactions.
+    recent.history().abort_apply(source.origin);
+    Ok(is_rewound)
 }
 
 /// [`settle_progress`] for any database of the server, which may be suspended. `observed` is the origin's entry in the

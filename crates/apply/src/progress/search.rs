@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Error, Result, ensure};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::progress::{Evidence, SearchPlan, VerifiedProgress};
 use synapsedb_core::time::Timestamp;
@@ -105,7 +105,10 @@ impl Commits {
                 return Ok(false);
             }
             if self.end <= self.plan.first_xid {
-                warn_unverified(origin, lsn, "the server lacks older commit timestamps");
+                tracing::warn!(
+                    "could not verify transaction {lsn} of replication origin {origin}, which counts as applied: \
+                     the server lacks older commit timestamps. Run `synapsedb verify` to compare the nodes"
+                );
                 return Ok(true);
             }
             self.read_window(client, origin)
@@ -115,13 +118,8 @@ impl Commits {
         if lsn <= subject.observed || !ties::has_tie(&subject.source.spool, header)? {
             return Ok(true);
         }
-        match self.decode(client, subject).await {
-            Ok(last) => Ok(lsn <= last),
-            Err(error) => {
-                warn_unverified(origin, lsn, &format!("its commit time is not unique: {error:#}"));
-                Ok(true)
-            }
-        }
+        let last = self.decode(client, subject).await;
+        Ok(lsn <= last.map_err(|error| report_unresolved_tie(subject, lsn, &error))?)
     }
 
     /// Decoding omits only transactions that changed nothing on this node, which can be applied again.
@@ -150,11 +148,21 @@ impl Commits {
     }
 }
 
-fn warn_unverified(origin: &str, lsn: Lsn, reason: &str) {
-    tracing::warn!(
-        "could not verify transaction {lsn} of replication origin {origin}, which counts as applied: {reason}. \
-         Run `synapsedb verify` to compare the nodes"
+/// A guess would either lose the transaction or apply it twice, so the verification fails and is retried.
+fn report_unresolved_tie(subject: &Subject<'_>, lsn: Lsn, error: &Error) -> Error {
+    let remedy = match subject.source.is_restored {
+        true => "Repeat the restore",
+        false => "Free a replication slot and fix any decoding error, or reseed the node",
+    };
+    let reason = format!(
+        "could not determine whether transaction {lsn} of replication origin {} was applied, because its commit time \
+         is not unique: {error:#}. Nothing is applied in this database until the check succeeds. {remedy}",
+        subject.name
     );
+    if let Some(recent) = subject.recent {
+        recent.node.activity.blocked(subject.source.origin, lsn, &reason);
+    }
+    Error::msg(reason)
 }
 
 /// The transaction at a position, and the preceding position. `None` if the spool lacks the transaction, in which case

@@ -35,13 +35,17 @@ impl LosersInFlight {
         }
         let (applied, (old, new)) = (recent.node.applied.visible(), change.rows());
         let (mut history, mut losers) = (recent.history(), VersionVector::new());
+        if matches!(change, Change::Truncate { .. }) {
+            // The truncate removes the later rows to which these inserts may lose.
+            losers = history.unseen_inserts(keys.table, writer);
+        }
         // Other policies recompute the row when they discover a concurrent write.
         if keys.policy().is_none() {
             // A new row that loses a unique value counts as deleted too.
             let claimant = new.map(Vec::as_slice).filter(|_| keys.has_claims());
             let removed = old.map(old_values).into_iter().chain(claimant);
             for row in removed.filter_map(|values| keys.row(values)) {
-                losers.merge(&history.losing_inserts(row, writer));
+                losers.merge(&history.losing_inserts(keys.table, row, writer));
             }
         }
         if let Some(new) = new

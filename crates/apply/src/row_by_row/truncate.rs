@@ -5,13 +5,14 @@ use std::collections::HashMap;
 
 use synapsedb_cluster::postgres::as_owner;
 use synapsedb_core::change::Value;
+use synapsedb_core::group::Span;
 use synapsedb_core::history::Digest;
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
 use synapsedb_replica::recent::truncated;
 
 use super::conflict_log::{Conflict, log_conflict};
-use super::reader::wraparound::{Attribution, attribution, frozen_keyless_rows};
+use super::reader::wraparound::{Attribution, Stamp, attribution, unwritten_keyless_rows};
 use super::reader::{RowReader, writer_of};
 use super::target::Target;
 use super::{Resolver, statement};
@@ -124,10 +125,13 @@ async fn delete_by_writer(target: &mut Target<'_>) -> ChangeResult<()> {
             seen.push(xmin);
             continue;
         }
+        let unseen = version.and_then(|stamp| unseen_part_of_group(target, stamp));
         match attribution(target, &row, version).await? {
-            Attribution::Right => {}
+            Attribution::Right => uncertain.extend(unseen.map(|unseen| (xmin, unseen))),
             Attribution::Wrong => seen.push(xmin),
-            Attribution::Uncertain(stamp, span) => drop(uncertain.insert(xmin, (stamp, span))),
+            Attribution::Uncertain(stamp, span) => {
+                uncertain.insert(xmin, unseen.unwrap_or((stamp, span)));
+            }
         }
     }
     delete_among(target, "t.xmin in (select pg_catalog.unnest($1::pg_catalog.xid[]))", seen)
@@ -135,8 +139,18 @@ async fn delete_by_writer(target: &mut Target<'_>) -> ChangeResult<()> {
     if uncertain.is_empty() {
         return Ok(());
     }
-    let frozen = frozen_keyless_rows(target, &uncertain).await?;
-    delete_among(target, "t.ctid in (select pg_catalog.unnest($1::pg_catalog.tid[]))", frozen).await
+    let rows = unwritten_keyless_rows(target, &uncertain).await?;
+    delete_among(target, "t.ctid in (select pg_catalog.unnest($1::pg_catalog.tid[]))", rows).await
+}
+
+/// If a group with this stamp can begin with transactions that the truncate had seen, returns the others.
+fn unseen_part_of_group(target: &Target<'_>, stamp: RowVersion) -> Option<(Stamp, Span)> {
+    let RowVersion { origin, commit_time, .. } = stamp;
+    let group = target.recent.history().span_at(origin, commit_time)?;
+    let after = target.header.vector.get(origin);
+    let is_remote = origin != target.recent.node.identity.node;
+    (is_remote && group.after < after && after < group.through)
+        .then_some(((origin, commit_time), Span { after, ..group }))
 }
 
 /// Deletes the rows that match a condition whose parameter is the array of `values`.

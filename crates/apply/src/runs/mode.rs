@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_runs_of_one_become_rare_until_a_longer_one_forms() {
+    fn single_transaction_owner_runs_back_off_until_a_longer_run_forms() {
         let mut mode = RunMode::default();
         let skips = [1, 1, 1, 1, 1, 2, 1].map(|transactions| {
             mode.sent_owner_run(transactions);

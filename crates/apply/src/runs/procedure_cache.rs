@@ -38,11 +38,11 @@ pub(super) enum ProcedureLookup {
 
 /// Whether a shape has a procedure.
 enum ShapeState {
-    /// Not yet: the shape has occurred this many times.
+    /// The shape has no procedure yet, and has occurred this many times.
     Counting(u32),
-    /// Its procedure.
+    /// The shape's procedure.
     Procedure(Arc<Procedure>),
-    /// It cannot have a procedure, so its transactions are sent as statements.
+    /// The shape cannot have a procedure, so its transactions are sent as statements.
     Unsuitable,
 }
 

@@ -48,7 +48,7 @@ fn plaintext_is_refused_if_a_key_is_set() {
 }
 
 #[test]
-fn key_files_are_read_as_people_save_them() {
+fn key_files_can_contain_a_bom_whitespace_and_comments() {
     let (own, half) = (keys("a"), "A".repeat(32));
     let identity = own.identities[0].to_string().expose_secret().to_owned();
     for text in [

@@ -20,7 +20,7 @@ pub(super) struct DatagramFilter {
     me: NodeId,
     age_max_us: i64,
     window: usize,
-    /// Per sender, the time and the random number of what was received: a repetition is in it.
+    /// The timestamp and nonce of each received datagram, by sender, for replay detection.
     seen: BTreeMap<NodeId, BTreeSet<(i64, [u8; NONCE_LEN])>>,
     pub(super) dropped: Family<[(&'static str, &'static str); 1], Counter>,
 }
@@ -43,7 +43,7 @@ impl DatagramFilter {
         }
     }
 
-    /// The members other than this node are these from now on.
+    /// Replaces the set of other members.
     pub(super) fn set_others(&mut self, others: &BTreeSet<NodeId>) {
         self.seen.retain(|node, _| others.contains(node));
         for node in others {
@@ -71,7 +71,7 @@ impl DatagramFilter {
             return Err("own");
         }
         let seen = self.seen.get_mut(&opened.sender).ok_or("unknown_node")?;
-        // What is older than the limit would be dropped as stale anyway: it need not be remembered.
+        // Datagrams older than the limit are dropped as stale anyway, so they need not be tracked.
         let oldest = now_unix_us.saturating_sub(self.age_max_us);
         while seen.first().is_some_and(|&(sent, _)| sent < oldest || seen.len() > self.window) {
             seen.pop_first();

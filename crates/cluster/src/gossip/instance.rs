@@ -8,14 +8,14 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 pub(super) struct AgentInstance {
     pub(super) node: NodeId,
     pub(super) incarnation: Incarnation,
-    /// Grows from start to start: milliseconds since 1970, or one more than what peers remember of this node.
+    /// Increases with each start: Unix time in milliseconds, or one more than the last start known to peers.
     pub(super) start: u64,
 }
 
 impl foca::Identity for AgentInstance {
     type Addr = NodeId;
 
-    /// A node that learns that it was declared down comes back as a new life at once.
+    /// A node that learns that it was declared down immediately rejoins as a new instance.
     fn renew(&self) -> Option<Self> {
         Some(Self { start: self.start.saturating_add(1), ..*self })
     }

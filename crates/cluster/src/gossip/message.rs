@@ -24,41 +24,41 @@ const SWIM: u8 = 1;
 const HEARTBEAT: u8 = 2;
 const GOODBYE: u8 = 3;
 
-/// What a datagram says.
+/// The contents of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
     /// For foca.
     Swim(Bytes),
-    /// The sender lives, and this is what it says.
+    /// The sender is alive and reports its state.
     Heartbeat(Heartbeat),
-    /// The sender stops of its own will.
+    /// The sender is shutting down cleanly.
     Goodbye(AgentInstance),
 }
 
-/// A sign of life.
+/// A periodic liveness message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Heartbeat {
     pub(super) instance: AgentInstance,
-    /// Grows with every heartbeat of a life.
+    /// Increases with every heartbeat of an instance.
     pub(super) counter: u64,
     pub(super) facts: Facts,
-    /// Whom the sender has heard, and how long ago.
+    /// The nodes from which the sender has received heartbeats, and their age.
     pub(super) hears: BTreeMap<NodeId, Observation>,
 }
 
 /// The sender's latest information about another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Observation {
-    /// The latest life that it knows, by whatever way.
+    /// The latest instance that the sender knows, from any source.
     pub(super) incarnation: Incarnation,
     /// See `incarnation`.
     pub(super) start: u64,
-    /// The age of the last heartbeat; [`Observation::NEVER`] when only others have told of the node.
+    /// The age of the last heartbeat; [`Observation::NEVER`] if the node is known only through other nodes.
     pub(super) age_ms: u32,
 }
 
 impl Observation {
-    /// The age of a heartbeat that was never heard, or so long ago.
+    /// The age of a heartbeat that was never received, or is at least this old.
     pub(super) const NEVER: u32 = u32::MAX;
 }
 
@@ -82,7 +82,7 @@ impl Message {
         out
     }
 
-    /// `None` when the bytes are no message of `sender`.
+    /// Returns `None` if the bytes are not a valid message from `sender`.
     pub(super) fn decode(sender: NodeId, payload: Vec<u8>) -> Option<Self> {
         let mut from = Bytes::from(payload);
         let message = match from.try_get_u8().ok()? {
@@ -95,13 +95,13 @@ impl Message {
     }
 }
 
-/// A heartbeat's flags. An agent that knows only the first takes a node with another one for not ready.
+/// A heartbeat's flags. An agent that knows only the first flag considers a node with any other flag not ready.
 const READY: u8 = 1;
 /// See [`READY`].
 const CLOCK_SET_BACK: u8 = 2;
-/// One that an agent does not know is nothing to it.
+/// An agent that does not know this flag ignores it.
 const SHORT_OF_SPACE: u8 = 4;
-/// Where the two bits of the [`Fault`] begin.
+/// The position of the two [`Fault`] bits.
 const FAULT_SHIFT: u8 = 3;
 /// The heartbeat includes [`SyncTimes`].
 const HAS_SYNC_TIMES: u8 = 32;
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive_the_way_and_truncations_do_not() {
+    fn messages_round_trip_and_truncated_messages_are_rejected() {
         let node = NodeId::new(2).unwrap();
         let instance = AgentInstance { node, incarnation: Incarnation(3), start: 77 };
         let applied = [(node, Lsn(5)), (NodeId::new(16).unwrap(), Lsn(u64::MAX))];
@@ -244,7 +244,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_decode_or_not_but_never_panic(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let _ = Message::decode(NodeId::new(1).unwrap(), bytes);
         }
     }

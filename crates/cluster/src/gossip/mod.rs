@@ -41,7 +41,7 @@ mod tests;
 
 pub use task::Task;
 
-/// The pace and the limits of gossip.
+/// The intervals and limits of gossip.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -50,19 +50,19 @@ pub struct Config {
     pub listen: Option<String>,
     /// Time between two heartbeats to every peer.
     pub heartbeat_ms: u64,
-    /// Time between two probes; each probes one peer, in turn. A peer that has not answered by then is suspected.
+    /// The interval between probes, which go to each peer in turn. A peer that does not respond in time is suspected.
     pub probe_period_ms: u64,
-    /// Time for a direct answer to a probe before other nodes are asked to try.
+    /// The timeout for a direct response to a probe, after which other nodes probe indirectly.
     pub probe_rtt_ms: u64,
     /// Time that a suspected node has to refute before it is declared down.
     pub suspect_to_down_ms: u64,
     /// A node whose heartbeat is younger than this is not shown as suspected and not declared down.
     pub fresh_ms: u64,
-    /// A datagram sent longer ago, or further in the future, is dropped: the bound on the difference of clocks.
+    /// The maximum clock skew: a datagram whose timestamp is further in the past or future is dropped.
     pub datagram_age_max_ms: u64,
-    /// The longest SWIM message.
+    /// The maximum size of a SWIM message.
     pub datagram_bytes_max: usize,
-    /// How many datagrams of one sender are remembered to recognise repetitions.
+    /// The number of datagrams per sender that are tracked for replay detection.
     pub replay_window: usize,
     /// Time between two look-ups of the peers' host names.
     pub resolve_ms: u64,
@@ -115,31 +115,31 @@ impl Config {
     }
 }
 
-/// What a node says of itself in every heartbeat.
+/// The state that a node reports in every heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Facts {
-    /// Whether its PostgreSQL server takes sessions.
+    /// Whether the node's PostgreSQL server accepts connections.
     pub postgres_ready: bool,
-    /// Whether its clock was set back behind what it has committed: it should not be written to.
+    /// Whether the node's clock was set back to before its last commit, so that it should not receive writes.
     pub clock_set_back: bool,
-    /// Whether a disk of it is nearly full: another node should take the writes.
+    /// Whether one of the node's disks is nearly full, so that another node should take the writes.
     pub short_of_space: bool,
-    /// What has failed on it; set by [`Handle::report`] alone.
+    /// The node's current fault; set only by [`Handle::report`].
     pub fault: Option<Fault>,
     /// The sync times of its disks; set only by [`Handle::report_disk`].
     #[serde(skip)]
     pub disk: Option<SyncTimes>,
-    /// What it has applied, durably, of every origin.
+    /// The position that the node has durably applied, per origin.
     pub applied: VersionVector,
-    /// What it has received of every origin, applied or not: what it can hand on.
+    /// The position that the node has received, and can therefore relay, per origin, whether applied or not.
     pub received: VersionVector,
-    /// Where its own WAL ends.
+    /// The end of the node's WAL.
     pub wal_lsn: Lsn,
-    /// The last transaction of its own that it has spooled for the others.
+    /// The last local transaction that the node has spooled for its peers.
     pub published_lsn: Lsn,
-    /// Bytes of its own WAL that it has not read yet: they may hold more transactions.
+    /// Bytes of local WAL that have not been read yet and might contain more transactions.
     pub unread_bytes: u64,
-    /// How old what it shows is: the age of the oldest of the newest probe rows of all members that live.
+    /// The replication lag: the greatest age of the latest probe row of any live member.
     pub lag_ms: u64,
 }
 
@@ -155,22 +155,22 @@ impl Facts {
     }
 }
 
-/// What an agent has found to have failed on its own node. The numbers are those in a heartbeat.
+/// A failure that an agent has detected on its own node. The numbers are the values sent in heartbeats.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// Its server has ended, or answers no query.
+    /// The server has exited or does not respond to queries.
     Server = 1,
-    /// Its disk does not finish a write.
+    /// A disk write does not complete.
     Disk = 2,
-    /// Most routers get no connection to its server.
+    /// Most routers cannot connect to the server.
     Unreached = 3,
 }
 
 impl Fault {
-    /// What is said of the node.
+    /// A description of the fault.
     pub fn description(self) -> &'static str {
         match self {
             Self::Server => "its server has exited or does not respond",
@@ -197,7 +197,7 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    /// The word for it in JSON, metrics and logs.
+    /// The name used in JSON, metrics and logs.
     pub fn word(self) -> &'static str {
         match self {
             Self::Alive => "alive",
@@ -208,25 +208,25 @@ impl MemberState {
     }
 }
 
-/// One member as seen from here.
+/// This node's view of one member.
 #[derive(Clone, Debug)]
 pub struct MemberView {
-    /// What gossip believes.
+    /// The state according to gossip.
     pub state: MemberState,
-    /// The life of its data; 0 when no heartbeat has been received from it.
+    /// The member's incarnation; 0 if no heartbeat has been received from it.
     pub incarnation: Incarnation,
     /// Milliseconds since its last heartbeat reached this node; `None` if none ever did.
     pub heartbeat_age_ms: Option<u64>,
-    /// What it said last.
+    /// The state that the member last reported.
     pub facts: Option<Facts>,
-    /// Its row of the reachability matrix: per node, the age in milliseconds of the last heartbeat it heard. It grows
-    /// on while the member is silent.
+    /// The member's row of the reachability matrix: the age in milliseconds of the last heartbeat that it received from
+    /// each node. The ages keep increasing while the member is silent.
     pub hears: BTreeMap<NodeId, u64>,
     /// Milliseconds since `state` last changed.
     pub since_ms: u64,
 }
 
-/// All members as seen from here, this node included.
+/// This node's view of all members, including itself.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// By node.
@@ -241,11 +241,11 @@ impl View {
     }
 }
 
-/// What the handle and the task share.
+/// The state shared by the handle and the task.
 struct Shared {
     roster: Mutex<roster::Roster>,
     views: watch::Sender<Arc<View>>,
-    /// A fact has changed that others should know at once.
+    /// Signals a change that peers should learn of immediately.
     news: Notify,
     addresses: watch::Sender<BTreeMap<NodeId, String>>,
     network_delay: Mutex<Duration>,
@@ -324,7 +324,7 @@ fn prepare(
     Ok((Handle { shared, database: None }, task, metrics))
 }
 
-/// The kernel's buffer for datagrams that wait to be read.
+/// The size of the kernel's receive buffer.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 impl Handle {
@@ -340,7 +340,7 @@ impl Handle {
         }
     }
 
-    /// Sets what this node says of itself from the next heartbeat on; a change of `postgres_ready` is sent at once.
+    /// Sets the state that subsequent heartbeats report. A change of `postgres_ready` is sent immediately.
     pub fn publish(&self, facts: Facts) {
         if self.database.is_some() {
             return self.learn(self.shared.me, Incarnation(0), facts);
@@ -350,7 +350,7 @@ impl Handle {
         }
     }
 
-    /// Tells the others at once that this node has a fault, or has it no more.
+    /// Immediately notifies peers that a fault has occurred or cleared.
     pub fn report(&self, fault: Fault, is_there: bool) {
         if self.shared.with_roster(|roster| roster.report(fault, is_there)) {
             self.shared.news.notify_one();
@@ -369,7 +369,7 @@ impl Handle {
         *self.shared.network_delay.lock() = delay;
     }
 
-    /// The members are these from now on.
+    /// Replaces the set of members.
     pub fn set_members(&self, members: &BTreeMap<NodeId, String>) {
         let changed = self.shared.addresses.send_if_modified(|addresses| {
             let changed = addresses != members;
@@ -385,12 +385,12 @@ impl Handle {
         }
     }
 
-    /// The view as it changes: at every change of a state, and with every heartbeat interval.
+    /// Subscribes to the view, which is updated at every state change and every heartbeat interval.
     pub fn watch(&self) -> watch::Receiver<Arc<View>> {
         self.shared.views.subscribe()
     }
 
-    /// The view at this instant.
+    /// The current view.
     pub fn view(&self) -> Arc<View> {
         let mut view = self.shared.with_roster(|roster| roster.view(Instant::now()));
         if let Some(database) = &self.database {

@@ -26,7 +26,7 @@ struct PeerRecord {
     state: MemberState,
     since: Instant,
     heartbeat: Option<(Instant, Heartbeat)>,
-    /// The life that said goodbye.
+    /// The instance that announced its shutdown.
     left: Option<AgentInstance>,
 }
 
@@ -48,7 +48,7 @@ impl Roster {
         }
     }
 
-    /// Forgets who is no member any more, and begins to listen to new ones.
+    /// Removes former members and starts tracking new members.
     pub(super) fn set_others(&mut self, others: &BTreeSet<NodeId>, now: Instant) {
         self.others.retain(|node, _| others.contains(node));
         for node in others {
@@ -56,7 +56,7 @@ impl Roster {
         }
     }
 
-    /// Answers whether the change is worth a heartbeat of its own.
+    /// Returns whether the change warrants an immediate heartbeat.
     pub(super) fn publish(&mut self, facts: Facts) -> bool {
         let urgent =
             |facts: &Facts| (facts.postgres_ready, facts.clock_set_back, facts.short_of_space);
@@ -65,7 +65,7 @@ impl Roster {
         urgent
     }
 
-    /// Answers whether that is news.
+    /// Returns whether the fault has changed.
     pub(super) fn report(&mut self, fault: Fault, is_there: bool) -> bool {
         if is_there { self.faults.insert(fault) } else { self.faults.remove(&fault) }
     }
@@ -80,7 +80,7 @@ impl Roster {
         Facts { fault: self.faults.first().copied(), ..self.facts.clone() }
     }
 
-    /// Takes a heartbeat in; an older one than the last, or one of an earlier life, is ignored.
+    /// Records a heartbeat, unless it is older than the last one or from an earlier instance.
     pub(super) fn heard(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
         let Some(other) = self.others.get_mut(&heartbeat.instance.node) else { return false };
         let newer = other.heartbeat.as_ref().is_none_or(|(_, last)| {
@@ -104,7 +104,7 @@ impl Roster {
         heartbeat.is_some_and(|(at, _)| now.duration_since(*at) < age)
     }
 
-    /// Takes over what SWIM believes; answers the changes.
+    /// Adopts the member states from SWIM, and returns the changes.
     pub(super) fn believe(
         &mut self,
         believed: &BTreeMap<NodeId, (AgentInstance, foca::State)>,
@@ -123,7 +123,7 @@ impl Roster {
                 Some((instance, foca::State::Down)) if other.left == Some(*instance) => {
                     MemberState::Left
                 }
-                // A node that was cut off comes back with the news that all others are down.
+                // After a partition, the isolated node reports that all other nodes are down.
                 Some((_, foca::State::Down)) if fresh => MemberState::Alive,
                 Some((_, foca::State::Down)) => MemberState::Down,
             };
@@ -135,8 +135,8 @@ impl Roster {
         changes
     }
 
-    /// This node's row of the reachability matrix, for its heartbeats. A node whose clock was set back learns from it
-    /// which of its lives is remembered, also when SWIM has told of that one and no heartbeat.
+    /// This node's row of the reachability matrix, for its heartbeats. A node whose clock was set back learns from the
+    /// row which of its instances is recorded, even if that instance is known only through SWIM.
     pub(super) fn hears(
         &self,
         believed: &BTreeMap<NodeId, (AgentInstance, foca::State)>,
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_is_heard_is_not_down_by_what_others_say() {
+    fn a_recent_heartbeat_overrides_a_report_that_the_member_is_down() {
         let [me, node] = [1, 2].map(|number| NodeId::new(number).unwrap());
         let (now, fresh) = (Instant::now(), Duration::from_millis(350));
         let instance = AgentInstance { node, incarnation: Incarnation(1), start: 1 };

@@ -45,7 +45,7 @@ impl Swim {
         *self.foca.identity()
     }
 
-    /// What is believed of each node.
+    /// The SWIM state of each node.
     pub(super) fn beliefs(&self) -> BTreeMap<NodeId, (AgentInstance, foca::State)> {
         let members = self.foca.iter_membership_state();
         members.map(|member| (member.id().node, (*member.id(), member.state()))).collect()
@@ -56,8 +56,8 @@ impl Swim {
         self.done("a message", result, now);
     }
 
-    /// Somebody was heard directly: an unknown life joins, and one that was declared down is told so, which makes it
-    /// come back as a new life.
+    /// Handles a direct message. An unknown instance joins; an instance that was declared down is notified, so that it
+    /// rejoins as a new instance.
     pub(super) fn heard(&mut self, instance: AgentInstance, now: Instant) {
         let known =
             self.foca.iter_membership_state().find(|member| member.id().node == instance.node);
@@ -79,7 +79,7 @@ impl Swim {
         }
     }
 
-    /// Somebody said goodbye.
+    /// Handles a goodbye message.
     pub(super) fn gone(&mut self, instance: AgentInstance, now: Instant) {
         let known = self.foca.iter_membership_state().any(|member| *member.id() == instance);
         if known {
@@ -89,7 +89,7 @@ impl Swim {
         }
     }
 
-    /// Peers remember a later start of this node than this one (its clock was set back): start after that.
+    /// Moves this node's start time past the later one that peers have recorded (the clock was set back).
     pub(super) fn outlive(&mut self, remembered: AgentInstance, now: Instant) {
         let instance =
             AgentInstance { start: remembered.start.saturating_add(1), ..self.instance() };
@@ -106,8 +106,8 @@ impl Swim {
         self.timers.peek().map(|Reverse((due, _))| *due)
     }
 
-    /// Runs the timers that are due. A suspicion does not become a death while `is_fresh` says that the node is
-    /// heard directly; if it still does not answer probes, the next one raises the suspicion anew.
+    /// Runs the timers that are due. A suspect node is not declared down while `is_fresh` reports direct heartbeats
+    /// from it. If it still does not respond to probes, the next probe marks it as suspect again.
     pub(super) fn run_timers(&mut self, now: Instant, is_fresh: impl Fn(NodeId) -> bool) {
         while self.next_timer().is_some_and(|due| due <= now) {
             let Some(Reverse((_, timer))) = self.timers.pop() else { return };
@@ -122,14 +122,14 @@ impl Swim {
         }
     }
 
-    /// What is to be sent now.
+    /// The next message to send.
     pub(super) fn next_to_send(&mut self) -> Option<(NodeId, Bytes)> {
         self.runtime.to_send().map(|(instance, bytes)| (instance.node, bytes))
     }
 
     fn done(&mut self, what: &str, result: Result<(), foca::Error>, now: Instant) {
         if let Err(error) = result {
-            // foca recovers by itself; late timers on a busy machine end here too.
+            // foca recovers automatically. Late timers on a busy machine also cause this error.
             tracing::debug!("gossip: could not handle {what}: {error}");
         }
         while let Some((delay, timer)) = self.runtime.to_schedule() {
@@ -142,7 +142,7 @@ impl Swim {
             let due = if self.coalesces { tick::after(now, delay) } else { now + delay };
             self.timers.push(Reverse((due, timer)));
         }
-        // The states are read after every step, so the notifications tell nothing new.
+        // The states are read after every step, so the notifications are redundant.
         while self.runtime.to_notify().is_some() {}
     }
 }
@@ -157,7 +157,7 @@ fn foca_config(config: &Config) -> foca::Config {
         num_indirect_probes: count(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: ms(config.suspect_to_down_ms),
-        // Nodes are few, and each is remembered once: nobody is forgotten.
+        // There are few nodes, each with one entry, so entries are never removed.
         remove_down_after: None,
         max_packet_size: count(config.datagram_bytes_max),
         notify_down_members: true,

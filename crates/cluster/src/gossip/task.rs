@@ -26,7 +26,7 @@ use crate::tls::GossipCipher;
 
 /// How many datagrams are read before timers get their turn.
 const READ_BATCH: usize = 512;
-/// How often a goodbye is said: datagrams get lost.
+/// How many times the goodbye message is sent, because datagrams can be lost.
 const GOODBYES: u32 = 3;
 /// The pause between two goodbyes.
 const GOODBYE_PAUSE: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ pub struct Task {
     filter: DatagramFilter,
     swim: Swim,
     addresses: Addresses,
-    /// Room for the longest datagram there can be.
+    /// A buffer for the largest possible datagram.
     datagram: Box<[u8]>,
     counter: u64,
     changes: Family<[(&'static str, &'static str); 1], Counter>,
@@ -103,7 +103,7 @@ impl Task {
         &mut self.swim
     }
 
-    /// Gossips until `stop`, then says goodbye.
+    /// Runs gossip until `stop`, then sends the goodbye message.
     ///
     /// # Errors
     /// The socket cannot be used.
@@ -119,7 +119,7 @@ impl Task {
         let heartbeat = Duration::from_millis(self.config.heartbeat_ms);
         let mut next_heartbeat = Instant::now();
         let mut members = self.shared.addresses.subscribe();
-        // They may have changed since this task was made.
+        // The members may have changed since this task was created.
         members.mark_changed();
         loop {
             if members.has_changed().unwrap_or(false) {
@@ -128,8 +128,8 @@ impl Task {
                 self.filter.set_others(&others);
                 self.addresses.lock().retain(|node, _| others.contains(node));
             }
-            // What has arrived comes before what is due: after a pause of this process, answers that wait in the
-            // socket must not count as missing.
+            // Receive before running timers: after this process was paused, responses that are queued in the socket
+            // must not count as missing.
             let has_news = self.receive(&socket);
             let now = Instant::now();
             let has_news = has_news || self.swim.next_timer().is_some_and(|due| due <= now);
@@ -164,7 +164,7 @@ impl Task {
             match socket.try_recv_from(&mut bytes) {
                 Ok((length, _)) => has_news |= self.take(&bytes[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => break,
-                // Such as an ICMP answer to something sent earlier: the next datagram may be fine.
+                // For example, an ICMP error for an earlier datagram. The next datagram may be valid.
                 Err(error) => tracing::debug!("gossip: could not receive a datagram: {error}"),
             }
         }
@@ -271,7 +271,7 @@ impl Task {
 }
 
 fn send(socket: &UdpSocket, address: SocketAddr, datagram: &[u8]) {
-    // A datagram may always be lost; one that the system does not take is.
+    // A datagram that the system rejects is treated like any other lost datagram.
     if let Err(error) = socket.try_send_to(datagram, address) {
         tracing::trace!("gossip: could not send a datagram to {address}: {error}");
     }

@@ -30,7 +30,7 @@ fn start_with(cluster: &TestCluster, number: u16, config: Config) -> Node {
 }
 
 impl Node {
-    /// Ends the node without a word, as SIGKILL does.
+    /// Stops the node without a goodbye message, like SIGKILL.
     async fn kill(self) {
         self.running.abort();
         let _ = self.running.await;
@@ -52,7 +52,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_dead_are_suspected_then_down_and_come_back() {
+async fn a_failed_member_becomes_suspect_then_down_and_is_alive_after_a_restart() {
     let cluster = TestCluster::new(3);
     let (first, second, third) = (start(&cluster, 1), start(&cluster, 2), start(&cluster, 3));
     for started in [&first, &second, &third] {
@@ -116,19 +116,19 @@ async fn the_dead_are_suspected_then_down_and_come_back() {
     let third = start(&cluster, 3);
     first.sees(3, MemberState::Alive).await;
     third.sees(2, MemberState::Alive).await;
-    // Nobody who lived was ever taken for dead.
+    // No live node was ever declared down.
     assert_eq!(first.state(2), MemberState::Alive);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_whole_cluster_that_was_apart_finds_together() {
+async fn a_member_rejoins_after_a_restart_with_its_clock_set_back() {
     let cluster = TestCluster::new(2);
     let (first, second) = (start(&cluster, 1), start(&cluster, 2));
     first.sees(2, MemberState::Alive).await;
     second.sees(1, MemberState::Alive).await;
     second.kill().await;
     first.sees(2, MemberState::Down).await;
-    // The clock of node 2 was set back: its new life starts before the one that others remember.
+    // The clock of node 2 was set back: its new instance starts before the instance that its peers have recorded.
     let (identity, tls) = (cluster.identity(2), cluster.tls(2));
     let made = prepare(Config::default(), identity, cluster.addresses.clone(), &tls);
     let (gossip, mut task, registry) = made.unwrap();
@@ -143,14 +143,14 @@ async fn a_whole_cluster_that_was_apart_finds_together() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_life_of_which_only_others_have_told_is_outlived() {
+async fn a_restarted_member_supersedes_an_instance_known_only_from_other_members() {
     let cluster = TestCluster::new(2);
     let made = |number| {
         let (identity, tls) = (cluster.identity(number), cluster.tls(number));
         prepare(Config::default(), identity, cluster.addresses.clone(), &tls).unwrap()
     };
     let (gossip, mut task, registry) = made(1);
-    // Node 2 had started an hour later than it does now, and was gone before any heartbeat of it came here.
+    // An earlier instance of node 2 had a start time one hour ahead, and exited before any heartbeat arrived here.
     let now = task.swim().instance().start;
     let incarnation = cluster.identity(2).incarnation;
     let later = AgentInstance { node: node(2), incarnation, start: now + 3_600_000 };
@@ -165,7 +165,7 @@ async fn a_life_of_which_only_others_have_told_is_outlived() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn datagrams_of_strangers_are_dropped_and_counted() {
+async fn invalid_and_foreign_datagrams_are_dropped_and_counted() {
     let cluster = TestCluster::new(2);
     let first = start(&cluster, 1);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -208,7 +208,7 @@ async fn datagrams_of_strangers_are_dropped_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_and_addresses_that_cannot_work_are_named() {
+async fn errors_identify_invalid_settings_and_addresses() {
     let cluster = TestCluster::new(2);
     let attempt = |config| {
         let addresses = cluster.addresses.clone();
@@ -222,10 +222,10 @@ async fn settings_and_addresses_that_cannot_work_are_named() {
     assert!(text.contains("could not bind the gossip socket to 127.0.0.1:"), "{text}");
 }
 
-/// Takes 20 s of all cores: `cargo test -- --ignored a_busy_machine`.
+/// Uses all cores for 20 s: `cargo test -- --ignored high_cpu_load`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes all cores for 20 s"]
-async fn a_busy_machine_raises_no_false_alarm() {
+async fn high_cpu_load_does_not_cause_false_failure_detection() {
     let cluster = TestCluster::new(3);
     let nodes = [start(&cluster, 1), start(&cluster, 2), start(&cluster, 3)];
     for started in &nodes {
@@ -248,7 +248,7 @@ async fn a_busy_machine_raises_no_false_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go_while_the_agent_runs() {
+async fn members_can_be_added_and_removed_at_run_time() {
     let cluster = TestCluster::new(3);
     let (first, second, third) = (start(&cluster, 1), start(&cluster, 2), start(&cluster, 3));
     let all: BTreeMap<_, _> =

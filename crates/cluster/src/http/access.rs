@@ -25,10 +25,10 @@ use super::listen::LimitedListener;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadAccess {
-    /// Everybody who reaches the port.
+    /// Any client that can connect to the port.
     #[default]
     Open,
-    /// Who may change something, too.
+    /// Only clients that may also make changes.
     Token,
 }
 
@@ -69,10 +69,10 @@ const PRIVATE_DOMAINS: [&str; 3] = ["internal", "local", "localhost"];
 /// The access rules of one agent.
 #[derive(Clone, Debug)]
 pub(super) struct AccessPolicy {
-    /// Its lines are the tokens that count. It is read each time, so that a new token counts at once.
+    /// Contains the valid tokens, one per line. It is read each time, so a new token takes effect immediately.
     pub(super) token_file: PathBuf,
     pub(super) reads: ReadAccess,
-    /// Whoever reaches the ports may do everything.
+    /// Any client that can connect has full access.
     pub(super) development: bool,
     /// Whether plain HTTP is limited to the health checks.
     pub(super) tls_required: bool,
@@ -91,7 +91,7 @@ pub(super) enum TokenError {
     Invalid,
 }
 
-/// Where a connection comes from.
+/// The source of a connection.
 #[derive(Clone, Debug)]
 pub(super) struct Caller {
     address: SocketAddr,
@@ -104,7 +104,7 @@ impl Connected<IncomingStream<'_, LimitedListener>> for Caller {
     }
 }
 
-/// The router behind these rules.
+/// Wraps the router in these access rules.
 pub(super) fn around(router: axum::Router, access: AccessPolicy) -> axum::Router {
     router.layer(from_fn_with_state(Arc::new(access), check))
 }
@@ -216,7 +216,7 @@ impl AccessPolicy {
         }
     }
 
-    /// Whether a request shows a token that counts; if not, why.
+    /// Checks that a request presents a valid token.
     fn admits(&self, headers: &HeaderMap) -> Result<(), TokenError> {
         let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let shown = shown.and_then(|value| value.split_once(' '));
@@ -230,7 +230,7 @@ impl AccessPolicy {
             tracing::debug!("http: could not read token file {file}: {error}");
             TokenError::UnreadableFile(self.token_file.clone())
         })?;
-        // Of equal length and unforeseeable, so that the time of the comparison tells nothing.
+        // Hashes are unpredictable and of equal length, so the timing of the comparison reveals nothing.
         let hash = |token: &str| digest(&SHA256, token.trim().as_bytes());
         let shown = hash(shown);
         let known = text.trim_start_matches('\u{feff}').lines().map(str::trim);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn only_this_machine_needs_no_token_and_no_page_of_another_site() {
+    fn only_loopback_requests_without_a_foreign_origin_are_exempt_from_the_token() {
         let here: IpAddr = "127.0.0.1".parse().unwrap();
         let mapped: IpAddr = "::ffff:127.0.0.1".parse().unwrap();
         let there: IpAddr = "192.0.2.1".parse().unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_however_the_file_was_saved() {
+    fn the_token_file_can_contain_a_bom_whitespace_and_several_tokens() {
         let directory = tempfile::tempdir().unwrap();
         let token_file = directory.path().join("http.token");
         let access = AccessPolicy {

@@ -35,7 +35,7 @@ impl ErrorBody {
         Self { code: code.into(), message: message.into() }
     }
 
-    /// As the answer to a request.
+    /// Converts the error to a response.
     pub fn with(self, status: StatusCode) -> Response {
         (status, Json(self)).into_response()
     }
@@ -129,7 +129,7 @@ pub(super) struct PortState {
     port: Port,
 }
 
-/// The common routes, and the answers to what is no route of this port.
+/// The common routes, and the fallbacks for requests that match no route of this port.
 pub(super) fn common_routes(port: Port, api: &Arc<ApiState>) -> Router {
     Router::new()
         .route("/health", get(health))
@@ -255,7 +255,7 @@ async fn no_method(method: Method, uri: Uri) -> Response {
     ErrorBody::new("method_not_allowed", message).with(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-/// An instant as RFC 3339 in UTC with milliseconds.
+/// Formats a timestamp as RFC 3339 in UTC with milliseconds.
 pub fn rfc3339(instant: SystemTime) -> String {
     let at = OffsetDateTime::from(instant);
     format!(

@@ -37,7 +37,7 @@ struct Limits {
     body_bytes_max: usize,
 }
 
-/// The router within its limits.
+/// Wraps the router in the time and size limits.
 pub(super) fn around(router: axum::Router, config: &Config) -> axum::Router {
     let limits = Limits {
         request_timeout: Duration::from_millis(config.request_timeout_ms),
@@ -97,7 +97,7 @@ fn head_bytes(uri: &Uri, headers: &HeaderMap) -> usize {
     headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>() + target
 }
 
-/// Errors of the layers below (a body too large, a body that is no JSON) come as plain text: they get our shape.
+/// Converts the plain-text errors of lower layers (body too large, invalid JSON) to the JSON error format.
 fn as_json_error(response: Response, path: &str) -> Response {
     let status = response.status();
     let failed = status.is_client_error() || status.is_server_error();

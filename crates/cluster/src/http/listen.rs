@@ -19,15 +19,15 @@ use super::Port;
 use super::encryption::Transport;
 use crate::tls;
 
-/// Connections that the kernel holds for us until they are accepted.
+/// The number of connections that the kernel queues until they are accepted.
 const BACKLOG: i32 = 128;
-/// After a failed accept (no file descriptor left, mostly): a rest instead of a spin.
+/// The delay after a failed accept (usually no free file descriptor), which avoids a busy loop.
 const ACCEPT_REST: Duration = Duration::from_millis(100);
 
 /// Binds the port of a component.
 ///
 /// # Errors
-/// The address cannot be bound; names the component, the address and what to do.
+/// The address cannot be bound. The error contains the component, the address and a hint.
 pub(super) fn bind(port: Port, address: SocketAddr) -> Result<TcpListener> {
     listen(address, port == Port::Stats).with_context(|| {
         let (name, number) = (port.name(), address.port());

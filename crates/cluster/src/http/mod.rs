@@ -50,21 +50,21 @@ pub struct Config {
     pub backup: SocketAddr,
     /// Where `/stats` is served, the router's statistics. The agents of one machine share the port.
     pub stats: SocketAddr,
-    /// The tokens, one a line, by which somebody on another machine may change something.
+    /// The file of tokens, one per line, that authorize changes from other hosts.
     pub token_file: PathBuf,
-    /// Who may read: everybody, or only who has a token.
+    /// Whether reading requires a token.
     pub reads: ReadAccess,
-    /// Connections at once on each port; more wait in the kernel.
+    /// The maximum number of concurrent connections per port. Further connections wait in the kernel's backlog.
     pub connections_max: usize,
-    /// From a complete request head to the answer.
+    /// The time limit from a complete request head to the response.
     pub request_timeout_ms: u64,
-    /// How long a connection may take from one answer to the next, idle or sending its request.
+    /// The time limit between two responses on a connection, whether it is idle or sending a request.
     pub idle_timeout_ms: u64,
     /// The largest request body.
     pub body_bytes_max: usize,
-    /// The largest request head: address and headers.
+    /// The maximum size of a request head: the URI and headers.
     pub header_bytes_max: usize,
-    /// How long requests may go on when the agent stops.
+    /// How long running requests may continue at shutdown.
     pub drain_ms: u64,
 }
 
@@ -102,16 +102,16 @@ impl Config {
     }
 }
 
-/// Where the API is.
+/// The addresses of the API.
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: BTreeMap<Port, SocketAddr>,
 }
 
 impl Handle {
-    /// Where a port really is (another than configured if that was port 0).
+    /// The bound address of a port, which differs from the configured address if that had port 0.
     pub fn address(&self, port: Port) -> SocketAddr {
-        // Every port is bound in `new`, so the fallback is never taken; it spares a panic.
+        // Every port is bound in `new`, so the fallback is never used; it only avoids a panic.
         self.addresses.get(&port).copied().unwrap_or_else(|| Config::default().address(port))
     }
 }
@@ -128,12 +128,12 @@ struct ApiState {
     addresses: BTreeMap<Port, SocketAddr>,
 }
 
-/// Binds the five ports and shows there what the components show, and the process itself. In `development` whoever
-/// reaches the ports may do everything. With `tls`, the ports also serve HTTPS.
+/// Binds the five ports, which serve the components' API surface and the process's own information. In `development`,
+/// any client has full access. With `tls`, the ports also serve HTTPS.
 ///
 /// # Errors
-/// A port cannot be bound, mostly because another program has it; names the port's component, its address and what
-/// to do. Must be called within a tokio runtime.
+/// A port cannot be bound, usually because it is in use. The error contains the port's component, its address and a
+/// hint. Must be called within a tokio runtime.
 pub fn new(
     config: Config,
     identity: Identity,

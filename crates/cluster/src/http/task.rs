@@ -20,10 +20,10 @@ pub struct Task {
 }
 
 impl Task {
-    /// Serves until `stop`; requests that run then have `drain_ms` to end.
+    /// Serves until `stop`, and then gives running requests `drain_ms` to finish.
     ///
     /// # Errors
-    /// A port stopped serving by itself.
+    /// A port stopped serving unexpectedly.
     pub async fn run(self, stop: Shutdown) -> anyhow::Result<()> {
         let idle = Duration::from_millis(self.config.idle_timeout_ms.max(1));
         let mut serving = JoinSet::new();

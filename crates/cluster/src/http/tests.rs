@@ -71,12 +71,12 @@ async fn sleeps() -> &'static str {
 }
 
 impl RunningApi {
-    /// Sends a request as it is: the status, the head and the body of the answer.
+    /// Sends a raw request, and returns the status, head and body of the response.
     async fn raw(&self, port: Port, request: String) -> (u16, String, String) {
         let address = self.handle.address(port);
         tokio::task::spawn_blocking(move || {
             let mut stream = TcpStream::connect(address).unwrap();
-            // The answer may come, and the connection close, before all is sent.
+            // The server may respond and close the connection before the whole request is sent.
             let _ = stream.write_all(request.as_bytes());
             let mut answer = Vec::new();
             let _ = stream.read_to_end(&mut answer);
@@ -137,7 +137,7 @@ async fn every_port_has_the_common_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readiness_has_its_reasons() {
+async fn the_readiness_response_includes_the_reason_for_a_failed_check() {
     let running = start(config());
     let (status, _, body) = running.ask(Port::Raft, "GET", "/ready").await;
     let ready: Value = serde_json::from_str(&body).unwrap();
@@ -153,7 +153,7 @@ async fn readiness_has_its_reasons() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_on_the_wrong_port_names_the_right_one() {
+async fn a_request_to_the_wrong_port_reports_the_correct_port() {
     let running = start(config());
     assert_eq!(running.ask(Port::Raft, "GET", "/raft/status").await.0, 200);
     assert_eq!(running.ask(Port::Gossip, "GET", "/gossip/members").await.0, 200);
@@ -172,7 +172,7 @@ async fn a_route_on_the_wrong_port_names_the_right_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_learns_whether_its_client_is_privileged() {
+async fn a_handler_can_determine_whether_its_client_is_privileged() {
     let running = start(config());
     for (header, expected) in [("", "true"), ("Origin: http://other.example\r\n", "false")] {
         let request = format!(
@@ -185,7 +185,7 @@ async fn a_route_learns_whether_its_client_is_privileged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_refusal_has_one_shape() {
+async fn all_error_responses_have_the_same_format() {
     let mut config = config();
     (config.request_timeout_ms, config.body_bytes_max, config.header_bytes_max) = (300, 100, 1000);
     let running = start(config);
@@ -216,7 +216,7 @@ async fn every_refusal_has_one_shape() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_asks_nothing_is_closed() {
+async fn a_connection_that_sends_no_request_is_closed() {
     let mut config = config();
     (config.idle_timeout_ms, config.connections_max) = (200, 1);
     let running = start(config);
@@ -228,7 +228,7 @@ async fn a_connection_that_asks_nothing_is_closed() {
     })
     .await
     .unwrap();
-    // There is one place only: this waits until the idle connection has lost it.
+    // There is only one connection slot, so this waits until the idle connection is closed.
     assert_eq!(running.ask(Port::Raft, "GET", "/health").await.0, 200);
     let mut rest = Vec::new();
     let _ = idle.read_to_end(&mut rest);
@@ -237,7 +237,7 @@ async fn a_connection_that_asks_nothing_is_closed() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn the_error_identifies_a_port_that_is_in_use() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     let error = listen::bind(Port::Gossip, address).unwrap_err();
@@ -246,7 +246,7 @@ async fn a_taken_port_is_named() {
 }
 
 #[test]
-fn the_document_names_each_path_and_where_it_is() {
+fn the_openapi_document_lists_each_path_with_its_server_url() {
     let addresses = Port::ALL.into_iter().map(|port| (port, Config::default().address(port)));
     let documents = vec![
         (Port::Raft, crate::raft::api::Document::openapi()),
@@ -269,7 +269,7 @@ fn the_document_names_each_path_and_where_it_is() {
     assert_eq!(Port::of_path("/stats;csv"), Some(Port::Stats));
     let server = &json["paths"]["/gossip/members"]["servers"][0]["url"];
     assert_eq!(server, "http://127.0.0.1:8081");
-    // Every reference leads somewhere.
+    // Every reference resolves.
     let text = json.to_string();
     for reference in text.split("\"#/").skip(1) {
         let pointer = format!("/{}", reference.split('"').next().unwrap());
@@ -278,6 +278,6 @@ fn the_document_names_each_path_and_where_it_is() {
 }
 
 #[test]
-fn instants_are_rfc3339() {
+fn timestamps_are_formatted_as_rfc3339() {
     assert_eq!(api::rfc3339(SystemTime::UNIX_EPOCH), "1970-01-01T00:00:00.000Z");
 }

@@ -7,10 +7,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-/// Writes a file so that after a crash the old or the new text is there, never a part, with the permissions `mode`.
+/// Writes a file with the permissions `mode`. After a crash, the file has either its old or its new contents.
 ///
 /// # Errors
-/// When the disk refuses; the old file is unchanged then.
+/// The write fails. The old file is then unchanged.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     let write = || -> std::io::Result<()> {
         let partial = path.with_extension("partial");
@@ -32,7 +32,7 @@ pub fn write_json(path: &Path, value: &impl serde::Serialize, mode: u32) -> Resu
     write_atomic(path, &text, mode)
 }
 
-/// Makes a directory, and those above it, with the permissions `mode`; one that is there is left as it is.
+/// Creates a directory and its parents with the permissions `mode`. An existing directory is left unchanged.
 pub fn make_dir(path: &Path, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -41,19 +41,19 @@ pub fn make_dir(path: &Path, mode: u32) -> Result<()> {
         .recursive(true)
         .mode(mode)
         .create(path)
-        // Exactly this mode, whatever the umask takes away: another user's server may have to pass.
+        // Override the umask, because a server that runs as another user may need to traverse the directory.
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(mode)))
         .with_context(|| format!("could not create directory {}", path.display()))
 }
 
-/// Puts a finished directory where it belongs.
+/// Renames a completed directory to its final path.
 pub fn publish_dir(partial: &Path, path: &Path) -> Result<()> {
     fs::rename(partial, path)
         .and_then(|()| sync_parent(path))
         .with_context(|| format!("could not rename {} to {}", partial.display(), path.display()))
 }
 
-/// Removes a file, or a directory with all that is in it. One that is not there is no error.
+/// Removes a file, or a directory recursively. A missing path is not an error.
 pub fn remove(path: &Path) -> Result<()> {
     let removed = match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
@@ -63,7 +63,7 @@ pub fn remove(path: &Path) -> Result<()> {
     removed.with_context(|| format!("could not remove {}", path.display()))
 }
 
-/// Removes what an interrupted run left under the name of an unfinished directory.
+/// Removes the partial directory of an interrupted run.
 pub fn clear_partial(partial: &Path) -> Result<()> {
     match fs::remove_dir_all(partial) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

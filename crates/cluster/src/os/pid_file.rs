@@ -12,12 +12,12 @@ use rustix::io::Errno;
 
 use crate::os::process::Process;
 
-/// How often a lock is tried again: somebody may just be looking whether it is held.
+/// The number of lock attempts. Another process may hold the lock briefly to check whether it is held.
 const TRIES: u32 = 10;
-/// The time between two tries.
+/// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A lock held by this process; the kernel lets it go when the process ends, however it ends.
+/// A lock held by this process. The kernel releases it when the process exits for any reason.
 pub struct PidFile {
     _file: File,
 }
@@ -26,7 +26,7 @@ impl PidFile {
     /// Locks the file and writes this process's pid into it.
     ///
     /// # Errors
-    /// When another process holds it (the text names its pid), or the file cannot be written.
+    /// Another process holds the lock (the error contains its PID), or the file cannot be written.
     pub fn acquire(path: &Path) -> Result<Self> {
         let mut file = OpenOptions::new()
             .create(true)
@@ -54,7 +54,7 @@ impl PidFile {
     }
 }
 
-/// The living process that holds the file; `None` when nobody does.
+/// The running process that holds the lock, if any.
 pub fn holder(path: &Path) -> Option<Process> {
     let file = File::open(path).ok()?;
     match flock(&file, FlockOperation::NonBlockingLockShared) {

@@ -10,7 +10,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use synapsedb_pg::readiness::watch;
 use tokio::io::Interest;
 
-/// How often a process that is no child is looked at.
+/// The polling interval for a process that is not a child.
 const POLL: Duration = Duration::from_millis(50);
 /// Fields of `/proc/<pid>/stat`.
 const PARENT: usize = 4;
@@ -18,7 +18,7 @@ const USER_TIME: usize = 14;
 const SYSTEM_TIME: usize = 15;
 const START_TIME: usize = 22;
 
-/// This program, also when its file was replaced while it ran.
+/// The path of this executable, even if the file was replaced while it was running.
 pub fn own_program() -> Result<PathBuf> {
     let path =
         std::env::current_exe().context("could not locate the executable of this process")?;
@@ -26,7 +26,7 @@ pub fn own_program() -> Result<PathBuf> {
     Ok(text.strip_suffix(" (deleted)").map(PathBuf::from).unwrap_or(path.clone()))
 }
 
-/// A process that was alive when this value was made.
+/// A process that was alive when this value was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Process {
     pid: u32,
@@ -35,17 +35,17 @@ pub struct Process {
 }
 
 impl Process {
-    /// The living process with this pid.
+    /// The running process with this PID.
     pub fn find(pid: u32) -> Option<Self> {
         started(pid).map(|started| Self { pid, started })
     }
 
-    /// Its pid.
+    /// The PID.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Whether it still runs; a zombie does not.
+    /// Whether the process is still running. A zombie is not.
     pub fn is_alive(&self) -> bool {
         started(self.pid) == Some(self.started)
     }
@@ -81,12 +81,12 @@ impl Process {
         Some(stat_field(self.pid, USER_TIME)? + stat_field(self.pid, SYSTEM_TIME)?)
     }
 
-    /// Where its program can be read, also after the file was replaced.
+    /// A path from which the process's executable can be read, even after the file was replaced.
     pub fn program(&self) -> PathBuf {
         format!("/proc/{}/exe", self.pid).into()
     }
 
-    /// The first 15 bytes of its program's name.
+    /// The first 15 bytes of the executable's name.
     pub fn name(&self) -> Option<String> {
         let name = std::fs::read_to_string(format!("/proc/{}/comm", self.pid)).ok()?;
         Some(name.trim().to_owned())
@@ -97,7 +97,7 @@ impl Process {
         std::fs::read_link(format!("/proc/{}/cwd", self.pid)).ok()
     }
 
-    /// Sends a signal, unless the process is gone. An error (not permitted) is ignored: what follows is a wait anyway.
+    /// Sends a signal unless the process has exited. Permission errors are ignored, because the caller waits anyway.
     pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| self.is_alive()) {
@@ -105,26 +105,26 @@ impl Process {
         }
     }
 
-    /// Returns when it is gone.
+    /// Waits until the process has exited.
     pub async fn gone(&self) {
         if let Some(end) = self.end().and_then(|end| watch(end, Interest::READABLE).ok()) {
             let _ = end.readable().await;
         }
-        // Also where the kernel has no such descriptors, or a sandbox refuses them.
+        // Polling also works if the kernel lacks pidfd support or a sandbox denies it.
         while self.is_alive() {
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// A descriptor that can be read when the process has ended.
+    /// A descriptor that becomes readable when the process exits.
     fn end(&self) -> Option<OwnedFd> {
         let pid = Pid::from_raw(i32::try_from(self.pid).ok()?)?;
         let end = pidfd_open(pid, PidfdFlags::NONBLOCK).ok()?;
-        // Looked at behind it: the pid may be another process's by now.
+        // Check after opening the descriptor, because the PID may have been reused.
         self.is_alive().then_some(end)
     }
 
-    /// Waits until it is gone, blocking; tells whether it is.
+    /// Blocks until the process exits or the timeout expires. Returns whether it has exited.
     pub fn wait_gone(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while self.is_alive() {
@@ -137,12 +137,12 @@ impl Process {
     }
 }
 
-/// The start time of a living process.
+/// The start time of a running process.
 fn started(pid: u32) -> Option<u64> {
     stat_field(pid, START_TIME)
 }
 
-/// A field of `/proc/<pid>/stat` of a living process, by its number in proc(5).
+/// A field of `/proc/<pid>/stat` of a running process, by its number in proc(5).
 fn stat_field(pid: u32, number: usize) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name is in parentheses and may contain anything; the fields after it count from the state (field 3).
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn its_end_is_told_at_once() {
+    async fn process_exit_is_reported_immediately() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let process = Process::find(child.id()).unwrap();
         assert!(process.end().is_some(), "this kernel tells of ends");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_is_seen_and_gone() {
+    fn a_child_process_is_alive_until_it_is_terminated() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let process = Process::find(child.id()).unwrap();
         assert!(process.is_alive());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 
-/// So many of the kernel's probes may stay unanswered.
+/// The number of TCP keepalive probes that may go unanswered.
 const PROBES_MAX: u32 = 3;
 /// The kernel counts these times in whole seconds, and refuses zero.
 const PROBE_MIN: Duration = Duration::from_secs(1);
@@ -14,18 +14,18 @@ const PROBE_MIN: Duration = Duration::from_secs(1);
 /// The timeouts after which a peer that has not closed the connection is considered lost.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// So long nothing comes before the kernel asks whether the peer is there, 1 s at least.
+    /// The idle time before the first keepalive probe; at least 1 s.
     pub idle: Duration,
-    /// The time between two such probes, 1 s at least.
+    /// The interval between keepalive probes; at least 1 s.
     pub probe_interval: Duration,
-    /// So long the peer may leave bytes unacknowledged.
+    /// How long sent data may remain unacknowledged.
     pub unacknowledged: Duration,
 }
 
-/// Sends small messages at once, and notices a peer that has vanished without a word.
+/// Sets `TCP_NODELAY`, and the timeouts that detect a peer that disappears without closing the connection.
 ///
 /// # Errors
-/// The connection has ended already, or the kernel refuses one of the times.
+/// The connection is already closed, or the kernel rejects a timeout.
 pub fn tune(stream: &impl AsFd, timeouts: Timeouts) -> io::Result<()> {
     let Timeouts { idle, probe_interval, unacknowledged } = timeouts;
     let (idle, probe_interval) = (idle.max(PROBE_MIN), probe_interval.max(PROBE_MIN));

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polling_and_a_hung_disk_are_not_work() {
+    fn polling_and_a_hung_disk_do_not_count_as_progress() {
         let sample = |bytes, waits_for_disk, wakeups| Usage {
             transferred_bytes: Some((bytes, 0)),
             waits_for_disk,

@@ -13,7 +13,7 @@ use super::{Config, PeerStream, Shared};
 use crate::os::tcp;
 use crate::tls::Refusal;
 
-/// Dials `node` at `address` with this greeting.
+/// Connects to `node` at `address` with this greeting.
 pub(super) async fn dial(
     shared: &Shared,
     node: NodeId,
@@ -48,8 +48,8 @@ async fn greet(
         anyhow!("the TLS handshake failed ({reason}): {error}")
     })?;
     let mut io = TlsStream::Client(stream);
-    // A server of TLS 1.3 looks at our certificate only after our side of the handshake is done, so its refusal
-    // arrives here, as an alert.
+    // A TLS 1.3 server verifies the client certificate only after the client has finished its handshake, so a rejection
+    // arrives here as an alert.
     let refused = |error: std::io::Error| anyhow!("the peer refused this node: {error}");
     hello::send(&mut io, hello).await.map_err(refused)?;
     let answer = hello::receive::<HelloResponse>(&mut io).await.map_err(refused)?;
@@ -70,7 +70,7 @@ async fn greet(
     Ok(PeerStream { peer: node, peer_incarnation: theirs.incarnation, io })
 }
 
-/// Small messages go out at once, and a member that has vanished is noticed.
+/// Sets the socket options that send small messages immediately and detect a lost peer.
 pub(super) fn tune(stream: &TcpStream, config: &Config) -> std::io::Result<()> {
     let idle = Duration::from_millis(config.keepalive_ms);
     let unacknowledged = Duration::from_millis(config.unacknowledged_max_ms);

@@ -13,17 +13,17 @@ const REQUEST: u8 = 1;
 const ANSWER: u8 = 2;
 const ERROR: u8 = 3;
 const LENGTH_BYTES: usize = 4;
-/// Kind, number, and the longest name of a service with its length.
+/// The size of the kind, the call number, and the longest service name with its length.
 pub(super) const HEADER_BYTES_MAX: usize = 1 + 8 + 1 + u8::MAX as usize;
 
 /// One message of a connection for calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
-    /// Please work on this.
+    /// A call.
     Request { number: u64, service: Bytes, body: Bytes },
-    /// Here is the result.
+    /// The result of a successful call.
     Answer { number: u64, body: Bytes },
-    /// It did not work.
+    /// The error of a failed call.
     Error { number: u64, message: Bytes },
 }
 
@@ -63,7 +63,7 @@ impl Frame {
         }
     }
 
-    /// Reads the next frame of at most `bytes_max` and its header; `None` when the other side has ended.
+    /// Reads the next frame, of at most `bytes_max` plus its header. Returns `None` at the end of the stream.
     pub(super) async fn read(
         from: &mut (impl AsyncRead + Unpin),
         bytes_max: usize,
@@ -77,7 +77,7 @@ impl Frame {
     }
 }
 
-/// Reads a length and that many bytes; `None` when the other side has ended before the length.
+/// Reads a length-prefixed block. Returns `None` if the stream ends before the length.
 pub(super) async fn read_block(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_survive_the_way() {
+    async fn frames_round_trip() {
         let frames = [
             Frame::Request {
                 number: 7,
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_beyond_the_limit_is_not_even_allocated() {
+    async fn an_oversized_frame_is_rejected_before_allocation() {
         let mut reader = &[0xff, 0xff, 0xff, 0xff, 1][..];
         let error = Frame::read(&mut reader, 100).await.unwrap_err();
         assert!(error.to_string().contains("exceeds the limit"), "{error}");
@@ -130,7 +130,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn any_bytes_decode_or_not_but_never_panic(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let _ = Frame::decode(Bytes::from(bytes));
         }
     }

@@ -11,27 +11,28 @@ use uuid::Uuid;
 use super::{Shared, frame};
 use crate::tls::Refusal;
 
-/// The longest greeting.
+/// The maximum size of a greeting.
 const HELLO_BYTES_MAX: usize = 4096;
 /// The service of a connection for calls.
 pub(super) const CALLS: &str = "calls";
 
-/// What each side says of itself.
+/// The message with which each side identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// The oldest level that it works with. The first release compares this with its own, and knows no other.
+    /// The oldest supported protocol level. The first release knows only this field, and compares it with its own
+    /// level.
     pub(super) protocol: Level,
-    /// Its own level.
+    /// The sender's protocol level.
     #[serde(default)]
     pub(super) level: Level,
     pub(super) cluster_id: Uuid,
     pub(super) node: u16,
     pub(super) uuid: Uuid,
     pub(super) incarnation: Incarnation,
-    /// The restore that made its data.
+    /// The restore that created the sender's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) restored: Option<Uuid>,
-    /// What the dialling side wants.
+    /// The service that the connecting side requests.
     pub(super) service: String,
     /// The connection carries only calls between the data runtimes. Earlier releases serve it like any other.
     #[serde(default)]
@@ -42,14 +43,14 @@ pub(super) struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum HelloResponse {
-    /// Who it is: the connection is open.
+    /// The connection is accepted; contains the acceptor's greeting.
     Welcome(Hello),
-    /// The connection ends here.
+    /// The connection is refused.
     Refused { reason: String, message: String },
 }
 
 impl Shared {
-    /// What this node says of itself.
+    /// This node's greeting.
     pub(super) fn hello(&self, service: &str) -> Hello {
         Hello {
             protocol: Level::FIRST,
@@ -64,7 +65,7 @@ impl Shared {
         }
     }
 
-    /// Checks what the node `certified` by its certificate says of itself.
+    /// Validates a greeting from the node whose certificate identifies it as `certified`.
     pub(super) fn check_hello(
         &self,
         certified: NodeId,
@@ -110,7 +111,7 @@ impl Shared {
     }
 }
 
-/// Sends a greeting or an answer.
+/// Sends a greeting or its response.
 pub(super) async fn send(
     to: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
@@ -123,7 +124,7 @@ pub(super) async fn send(
     to.flush().await
 }
 
-/// Receives a greeting or an answer; `None` when it is malformed or too long.
+/// Receives a greeting or its response. Returns `None` if the message is malformed or too long.
 pub(super) async fn receive<T: for<'de> Deserialize<'de>>(
     from: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<T>> {

@@ -21,12 +21,12 @@ use super::round_trip::{self, RoundTrip};
 use super::{CallError, Shared, dial, hello};
 use crate::runtime::tick;
 
-/// How many frames are written in one go.
+/// The maximum number of frames per write.
 const WRITE_BATCH: usize = 64;
 /// The interval between attempts to open the connection of the data runtime.
 const DATA_DIAL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The way to one peer.
+/// The connection state for one peer.
 pub(super) struct Link {
     node: NodeId,
     address: String,
@@ -36,9 +36,9 @@ pub(super) struct Link {
 
 #[derive(Clone)]
 enum State {
-    /// Nothing was tried, or the last connection has ended.
+    /// No connection has been attempted, or the last connection has closed.
     Idle,
-    /// Somebody dials.
+    /// A connection attempt is in progress.
     Dialling { failures: u32 },
     /// Calls may be sent.
     Open(Arc<Connection>),
@@ -60,14 +60,14 @@ impl Link {
         &self.address
     }
 
-    /// Ends the connection; the calls that wait on it fail.
+    /// Closes the connection, which fails its pending calls.
     pub(super) fn close(&self) {
         if let State::Open(connection) = &*self.state.borrow() {
             connection.close();
         }
     }
 
-    /// The peer has just shown that it lives: do not wait any longer before dialling it.
+    /// Cancels the reconnection backoff, because the peer is known to be alive.
     pub(super) fn peer_is_back(&self) {
         self.state.send_if_modified(|state| {
             let waits = matches!(state, State::Failed { .. });
@@ -110,8 +110,8 @@ impl Link {
         }
     }
 
-    /// The open connection; if there is none, one is dialled in a task of its own, so that a caller who gives up
-    /// early does not undo the work that the next one needs.
+    /// Returns the open connection, or connects in a separate task, so that a caller that cancels early does not abort
+    /// an attempt that the next caller needs.
     async fn connection(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -213,7 +213,7 @@ impl Link {
         }
     }
 
-    /// Whether a connection is open on which nothing has arrived since then.
+    /// Whether a connection is open but has received nothing since `since`.
     pub(super) fn is_silent_since(&self, shared: &Shared, since: Instant) -> bool {
         let is_silent = matches!(&*self.state.borrow(), State::Open(connection)
             if !connection.closed.is_cancelled() && connection.last_received() < since);
@@ -223,7 +223,7 @@ impl Link {
         is_silent
     }
 
-    /// A connection on which nothing arrives although calls wait is dead, whatever the kernel says.
+    /// Closes a connection that receives nothing although calls are pending, regardless of its TCP state.
     fn give_up_if_silent(&self, silence_max: Duration) {
         if let State::Open(connection) = &*self.state.borrow()
             && connection.last_received().elapsed() >= silence_max
@@ -241,14 +241,14 @@ fn failed(before: &State, shared: &Shared, reason: String) -> State {
     let doubled =
         shared.config.backoff_min_ms.saturating_mul(1 << failures.min(16).saturating_sub(1));
     let limit = doubled.clamp(1, shared.config.backoff_max_ms.max(1));
-    // Between half the delay and all of it, so that peers do not dial in step.
+    // Add jitter (50% to 100% of the delay), so that peers do not reconnect simultaneously.
     let delay = Duration::from_millis(rand::random_range(limit / 2..=limit));
     State::Failed { failures, again: Instant::now() + delay, reason }
 }
 
 type PendingCalls = BTreeMap<u64, oneshot::Sender<Result<Bytes, Bytes>>>;
 
-/// An open connection for calls, seen from the side that calls.
+/// The caller's side of an open connection for calls.
 struct Connection {
     requests: mpsc::Sender<Frame>,
     /// Calls beyond the limit wait here for their turn.
@@ -300,7 +300,7 @@ impl Connection {
                 Ok(Some(Frame::Request { .. })) | Ok(None) | Err(_) => break,
             };
             if let Some(caller) = self.pending.lock().remove(&number) {
-                // The caller may have given up: then nobody wants the answer.
+                // If the caller has canceled the call, the response is discarded.
                 let _ = caller.send(answer);
             }
         }
@@ -320,7 +320,7 @@ impl Connection {
         let (sender, answer) = oneshot::channel();
         {
             let mut pending = self.pending.lock();
-            // Under the lock: `close` cancels first and then empties the map, so nobody is left waiting in it.
+            // Check under the lock: `close` cancels first and then empties the map, so no caller is left waiting.
             if self.closed.is_cancelled() {
                 return Err(disconnected());
             }
@@ -361,7 +361,7 @@ impl Drop for PendingCallGuard<'_> {
     }
 }
 
-/// Writes frames as they come, many at once when there are many, until the queue or the connection ends.
+/// Writes queued frames, in batches when possible, until the queue or the connection closes.
 pub(super) async fn write_frames(
     mut write: WriteHalf<TlsStream<TcpStream>>,
     mut queue: mpsc::Receiver<Frame>,
@@ -375,7 +375,7 @@ pub(super) async fn write_frames(
             if write.write_all(&bytes).await.is_err() || write.flush().await.is_err() {
                 break;
             }
-            // A large frame is not kept in memory for ever.
+            // Release the buffer after a large frame.
             bytes = BytesMut::new();
         }
     };
@@ -387,5 +387,5 @@ pub(super) async fn write_frames(
     let _ = tokio::time::timeout(FAREWELL, write.shutdown()).await;
 }
 
-/// How long the end of a connection may take.
+/// The timeout for closing a connection.
 const FAREWELL: Duration = Duration::from_millis(200);

@@ -55,7 +55,7 @@ impl Metrics {
         self.round_trip.get_or_create(&[("peer", peer.to_string())]).set(round_trip.as_secs_f64());
     }
 
-    /// Counts a refusal, and logs it unless another was logged a moment ago.
+    /// Counts a refusal, and logs it unless another refusal was logged recently.
     pub(super) fn refuse(&self, reason: Refusal, from: &str, detail: &str) {
         self.refused.get_or_create(&[("reason", reason.label())]).inc();
         let mut logged = self.logged.lock();
@@ -84,7 +84,7 @@ impl Metrics {
         self.calls.get_or_create(&[("service", service), ("outcome", outcome)]).inc();
     }
 
-    /// Counts an accepted connection as open until the answer is dropped.
+    /// Counts an accepted connection as open until the returned guard is dropped.
     pub(super) fn accepted(&self) -> ConnectionGuard {
         self.accepted.inc();
         ConnectionGuard(self.accepted.clone())

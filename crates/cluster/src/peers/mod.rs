@@ -47,31 +47,31 @@ use serve::Task;
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where this agent listens (`host:port`): TCP here, and gossip by UDP on the same number.
+    /// The listen address (`host:port`): TCP for connections, and UDP on the same port for gossip.
     pub listen: String,
-    /// How long a call may take, the dialling included.
+    /// The timeout for a call, including connection setup.
     pub call_timeout_ms: u64,
-    /// How long the TCP connection may take.
+    /// The timeout for establishing the TCP connection.
     pub connect_timeout_ms: u64,
     /// How long the TLS handshake and the greeting may take, together, on either side.
     pub handshake_timeout_ms: u64,
-    /// The longest call or answer.
+    /// The maximum size of a request or response.
     pub frame_bytes_max: usize,
-    /// How many accepted connections may be open at once.
+    /// The maximum number of open incoming connections.
     pub connections_max: usize,
-    /// How many accepted connections may be in their handshake at once.
+    /// The maximum number of concurrent handshakes of incoming connections.
     pub handshakes_max: usize,
-    /// How many calls of one peer are worked on at once; more are answered with an error.
+    /// The maximum number of concurrent calls from one peer. Further calls are rejected with an error.
     pub calls_in_flight_max: usize,
-    /// How long after the first failure a peer is dialled again.
+    /// The reconnection delay after the first failure.
     pub backoff_min_ms: u64,
-    /// The longest time between two attempts to dial a peer.
+    /// The maximum delay between connection attempts.
     pub backoff_max_ms: u64,
-    /// A connection on which calls time out is given up when nothing has arrived on it for this long.
+    /// A connection on which calls time out is closed if it has received nothing for this long.
     pub silence_max_ms: u64,
-    /// After this long without traffic, the kernel asks whether the other side still lives.
+    /// The idle time after which the kernel sends TCP keepalive probes.
     pub keepalive_ms: u64,
-    /// How long sent bytes may stay unacknowledged before the kernel gives the connection up.
+    /// How long sent bytes may stay unacknowledged before the kernel closes the connection.
     pub unacknowledged_max_ms: u64,
 }
 
@@ -105,7 +105,7 @@ impl Config {
     }
 }
 
-/// Where a member's agent is reached.
+/// The address of a member's agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// The member.
@@ -116,11 +116,11 @@ pub struct PeerAddress {
 
 /// A dedicated connection to or from a peer.
 pub struct PeerStream {
-    /// Who is at the other end, proved by its certificate.
+    /// The peer, as authenticated by its certificate.
     pub peer: NodeId,
-    /// The life of its data, as it said.
+    /// The incarnation that the peer reported.
     pub peer_incarnation: Incarnation,
-    /// The bytes.
+    /// The byte stream.
     pub io: tokio_rustls::TlsStream<tokio::net::TcpStream>,
 }
 
@@ -130,20 +130,20 @@ pub enum CallError {
     /// The node is not in the list of members, or is this node.
     #[error("node {node} is not another member of this cluster")]
     UnknownPeer {
-        /// The node that was asked for.
+        /// The requested node.
         node: NodeId,
     },
-    /// No connection could be made.
+    /// No connection could be established.
     #[error("could not connect to node {node} at {address}: {reason}")]
     Unreachable {
-        /// The node that was asked for.
+        /// The requested node.
         node: NodeId,
-        /// Where it should be.
+        /// The node's address.
         address: String,
-        /// What happened.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The connection broke after the call was sent: it may or may not have been worked on.
+    /// The connection was lost after the call was sent. The call may or may not have been executed.
     #[error(
         "lost the connection to node {node} during a call of {service}; the call may have been processed"
     )]
@@ -153,7 +153,7 @@ pub enum CallError {
         /// The service that was called.
         service: &'static str,
     },
-    /// No answer came in time: the call may or may not have been worked on.
+    /// No response arrived in time. The call may or may not have been executed.
     #[error("node {node} did not respond to a call of {service} within {timeout_ms} ms")]
     Timeout {
         /// The node that was called.
@@ -163,14 +163,14 @@ pub enum CallError {
         /// The limit that applied.
         timeout_ms: u64,
     },
-    /// The peer answered with an error.
+    /// The peer responded with an error.
     #[error("node {node} returned an error for a call of {service}: {message}")]
     Remote {
         /// The node that was called.
         node: NodeId,
         /// The service that was called.
         service: &'static str,
-        /// Its error.
+        /// The peer's error message.
         message: String,
     },
     /// The call is longer than the limit; nothing was sent.
@@ -191,16 +191,16 @@ type Service<H> = (Arc<H>, tokio::runtime::Handle);
 type CallHandler = Service<dyn Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 type StreamHandler = Service<dyn Fn(PeerStream) -> BoxFuture<()> + Send + Sync>;
 
-/// What the agents can do with each other.
+/// The protocol levels of the agents.
 #[derive(Default)]
 struct Levels {
-    /// What the cluster has agreed that all can.
+    /// The level that the cluster has agreed on.
     agreed: Level,
-    /// What each has said in its last greeting.
+    /// The level that each peer reported in its last greeting.
     greeted: BTreeMap<NodeId, Level>,
 }
 
-/// What the handle, the listener and the connections share.
+/// The state shared by the handle, the listener and the connections.
 struct Shared {
     config: Config,
     identity: Identity,
@@ -219,7 +219,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Their owners hold this in turn: their files and sockets would stay open in an agent that lives on as a relay.
+    /// Breaks the reference cycle with the services' owners, whose files and sockets would otherwise stay open in an
+    /// agent that continues as a relay.
     fn forget_services(&self) {
         self.closed.cancel();
         self.calls.write().clear();
@@ -247,7 +248,7 @@ impl Shared {
     }
 }
 
-/// The way to the peers.
+/// The interface for communicating with peers.
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
@@ -256,8 +257,8 @@ pub struct Handle {
     withdrawn: CancellationToken,
 }
 
-/// Binds the listener and prepares a link to every other member of `addresses`; nothing is dialled before it is
-/// called, and nothing is accepted before the task runs.
+/// Binds the listener and prepares a link to every other member of `addresses`. Links connect on first use, and no
+/// connection is accepted before the task runs.
 ///
 /// # Errors
 /// The listen address cannot be bound, or this node is not among the members.
@@ -334,7 +335,7 @@ impl Handle {
         self.withdrawn.cancel();
     }
 
-    /// As [`Handle::serve`], with question and answer in JSON; the handler gets `owner`.
+    /// As [`Handle::serve`], with request and response in JSON; the handler gets `owner`.
     pub fn serve_json<T, Q, A, F>(
         &self,
         service: &'static str,
@@ -357,7 +358,7 @@ impl Handle {
         });
     }
 
-    /// As [`Handle::call_within`], with question and answer in JSON.
+    /// As [`Handle::call_within`], with request and response in JSON.
     ///
     /// # Errors
     /// The call fails with a [`CallError`], or the response is invalid.
@@ -374,18 +375,18 @@ impl Handle {
             .map_err(|error| anyhow!("invalid response from node {node}: {error}"))
     }
 
-    /// What a peer can do; unknown until it has greeted this agent.
+    /// A peer's protocol level, which is unknown until its greeting has been received.
     pub fn level_of(&self, node: NodeId) -> Option<Level> {
         self.shared.levels.lock().greeted.get(&node).copied()
     }
 
-    /// Refuses agents that can do less from now on.
+    /// Refuses agents with a lower protocol level from now on.
     pub fn require(&self, level: Level) {
         self.shared.levels.lock().agreed = level;
     }
 
-    /// Answers calls of `service` with `handler`; a later handler of the same service replaces it. The handler
-    /// learns which node calls, and its error text goes to the caller.
+    /// Serves calls of `service` with `handler`, replacing any earlier handler. The handler receives the calling node,
+    /// and its error message is returned to the caller.
     pub fn serve(
         &self,
         service: &'static str,
@@ -398,7 +399,7 @@ impl Handle {
         );
     }
 
-    /// Gives the streams that peers open for `service` to `handler`; when the agent stops, its future is dropped.
+    /// Passes incoming streams for `service` to `handler`, whose future is dropped when the agent stops.
     pub fn serve_stream(
         &self,
         service: &'static str,
@@ -416,10 +417,10 @@ impl Handle {
         );
     }
 
-    /// Calls `service` of `node` and waits for its answer, at most `peers.call_timeout_ms`.
+    /// Calls `service` on `node` and waits up to `peers.call_timeout_ms` for the response.
     ///
     /// # Errors
-    /// [`CallError`]: all but `Disconnected`, `Timeout` and `Remote` mean that the call was not worked on.
+    /// [`CallError`]: all but `Disconnected`, `Timeout` and `Remote` mean that the call was not executed.
     pub async fn call(
         &self,
         node: NodeId,
@@ -449,7 +450,7 @@ impl Handle {
         answer
     }
 
-    /// Opens a connection of its own to `service` of `node`, within the limits of dialling.
+    /// Opens a dedicated connection to `service` on `node`, subject to the connection timeouts.
     ///
     /// # Errors
     /// [`CallError::UnknownPeer`] and [`CallError::Unreachable`].
@@ -462,8 +463,8 @@ impl Handle {
         })
     }
 
-    /// The members are these from now on, this node apart: links to others end, an address that has changed is dialled
-    /// anew.
+    /// Replaces the set of peers, ignoring this node. Closes links to former members, and reconnects to changed
+    /// addresses.
     pub fn set_members(&self, members: &BTreeMap<NodeId, String>) {
         let mut links = self.shared.links.write();
         links.retain(|node, link| {
@@ -515,17 +516,17 @@ impl Handle {
         links.keys().copied().collect()
     }
 
-    /// Where another member is reached, if it is one.
+    /// The address of a peer, if it is a member.
     pub fn address(&self, node: NodeId) -> Option<String> {
         self.link(node).ok().map(|link| link.address().to_owned())
     }
 
-    /// Where this agent listens: the port is the real one when the configuration said 0.
+    /// The listen address, with the actual port if port 0 was configured.
     pub fn local_address(&self) -> SocketAddr {
         self.shared.local_address
     }
 
-    /// Whether nothing has come from a peer since a call was made, not even a late answer. Calls may still reach it.
+    /// Whether nothing, not even a late response, has been received from a peer since a call. Calls may still reach it.
     pub fn is_silent_since(&self, node: NodeId, called: std::time::Instant) -> bool {
         self.link(node).is_ok_and(|link| link.is_silent_since(&self.shared, called.into()))
     }

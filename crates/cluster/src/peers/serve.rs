@@ -22,7 +22,7 @@ use super::{BoxFuture, PeerStream, Shared, StreamHandler, dial, round_trip};
 use crate::runtime::tasks::Shutdown;
 use crate::tls::Refusal;
 
-/// How long accepting pauses when the system cannot give another connection.
+/// The delay after the system fails to accept a connection.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How many bytes of a refused peer are read before the connection is closed.
 const DRAIN_BYTES_MAX: usize = 64 * 1024;
@@ -44,7 +44,7 @@ impl Task {
         Self { listener, shared }
     }
 
-    /// Accepts peers until `stop`; then every connection, also the outgoing ones, is ended.
+    /// Accepts peers until `stop`, and then closes all incoming and outgoing connections.
     ///
     /// # Errors
     /// The listener cannot be used.
@@ -135,7 +135,7 @@ async fn serve_stream((handler, runtime): StreamHandler, mut stream: PeerStream)
     let _ = AbortOnDropHandle::new(serving).await;
 }
 
-/// The handshake and the greeting; a refusal has been told to the peer as far as it can be.
+/// Performs the handshake and the greeting. A refusal is reported to the peer if possible.
 async fn greet(
     shared: &Arc<Shared>,
     tcp: TcpStream,
@@ -207,8 +207,8 @@ fn check(
     Ok((peer, hello, requested))
 }
 
-/// Reads what a refused peer still sends: closing with unread bytes would reset the connection, and the alert that
-/// tells the peer why would be lost.
+/// Discards the remaining input of a refused peer. Closing with unread data would reset the connection and lose the
+/// alert that carries the reason.
 async fn drain(mut tcp: TcpStream) {
     if tcp.shutdown().await.is_err() {
         return;
@@ -269,9 +269,9 @@ async fn read_calls(
                 Ok(body) => Frame::Answer { number, body },
                 Err(message) => Frame::Error { number, message: message.into() },
             };
-            // The peer may be gone: then nobody wants the answer.
+            // If the peer has disconnected, the response is discarded.
             if let Ok(place) = answers.reserve().await {
-                // Before the answer is on its way: the peer may use its next turn as soon as it has it.
+                // Release before responding, because the peer may send its next call as soon as it has the response.
                 drop(permit);
                 place.send(frame);
             }
@@ -279,7 +279,7 @@ async fn read_calls(
     }
 }
 
-/// Runs the handler of a call; a handler that panics harms nobody else.
+/// Runs the handler of a call. A panic in the handler affects only that call.
 async fn work(
     shared: &Shared,
     peer: NodeId,

@@ -23,7 +23,7 @@ pub(crate) fn node(number: u16) -> NodeId {
     NodeId::new(number).unwrap()
 }
 
-/// A cluster's authority, members and their addresses, in a directory that vanishes with it.
+/// A cluster's CA, members and addresses, in a temporary directory.
 pub(crate) struct TestCluster {
     pub(crate) root: TempDir,
     pub(crate) cluster_id: Uuid,
@@ -148,8 +148,8 @@ async fn refused(node: &TestNode, reason: &str) {
     }
 }
 
-/// A TLS client that trusts the authority in `directory` and shows the certificate there, if `show`; nothing is
-/// checked, as a stranger would do it.
+/// A TLS client that trusts the CA in `directory` and, if `show`, presents the certificate there. Like a foreign
+/// client, it does not validate those files.
 fn connector(directory: &std::path::Path, show: bool) -> TlsConnector {
     let read = |name: &str| std::fs::read(directory.join(name)).unwrap();
     let mut roots = RootCertStore::empty();
@@ -169,7 +169,7 @@ fn connector(directory: &std::path::Path, show: bool) -> TlsConnector {
     TlsConnector::from(Arc::new(config))
 }
 
-/// Connects to node 1 with a certificate and answers what reading from it gave.
+/// Connects to node 1 with a certificate, and returns the result of reading from the connection.
 async fn read_as(
     cluster: &TestCluster,
     connector: TlsConnector,
@@ -184,7 +184,7 @@ async fn read_as(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_of_strangers_are_refused() {
+async fn untrusted_client_certificates_are_refused() {
     let cluster = TestCluster::new(3);
     let (ca, out) = (cluster.directory("ca"), cluster.directory("stranger"));
 
@@ -218,7 +218,7 @@ async fn certificates_of_strangers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agents_work_together_where_their_levels_overlap() {
+async fn agents_interoperate_if_their_protocol_levels_overlap() {
     let cluster = TestCluster::new(2);
     let first = cluster.start(1);
     let greeted = |oldest, own| {
@@ -240,7 +240,7 @@ async fn agents_work_together_where_their_levels_overlap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn good_certificates_with_a_wrong_greeting_are_refused() {
+async fn a_valid_certificate_with_an_invalid_hello_message_is_refused() {
     let cluster = TestCluster::new(3);
     let (ca, out) = (cluster.directory("ca"), cluster.directory("stranger"));
     let hello = |cluster_id: Uuid, number: u16, service: &str| {
@@ -255,7 +255,7 @@ async fn good_certificates_with_a_wrong_greeting_are_refused() {
     let ours = cluster.cluster_id;
     let other = Uuid::new_v4();
     let cases = [
-        // Another cluster of the same authority; a lie about the number; a node nobody knows; nonsense.
+        // Another cluster with the same CA; a wrong node ID; an unknown node; a malformed greeting.
         (other, 2, hello(other, 2, "calls"), "other_cluster"),
         (ours, 2, hello(other, 2, "calls"), "other_cluster"),
         (ours, 2, hello(ours, 3, "calls"), "wrong_node"),
@@ -277,7 +277,7 @@ async fn good_certificates_with_a_wrong_greeting_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_and_dawdlers_are_refused() {
+async fn non_tls_clients_and_slow_handshakes_are_refused() {
     let cluster = TestCluster::new(2);
     let first = cluster.start(1);
     let mut tcp = tokio::net::TcpStream::connect(cluster.address(1)).await.unwrap();
@@ -289,7 +289,7 @@ async fn garbage_and_dawdlers_are_refused() {
     let first = cluster.start_with(1, config);
     let mut slow = tokio::net::TcpStream::connect(cluster.address(1)).await.unwrap();
     let begin = Instant::now();
-    // A byte of a handshake now and then: the limit is for all of it, not for the pauses.
+    // Send the handshake slowly: the timeout applies to the whole handshake, not to each pause.
     for byte in [0x16, 3, 1, 2, 0, 1, 0, 1] {
         if slow.write_all(&[byte]).await.is_err() {
             break;
@@ -310,7 +310,7 @@ async fn garbage_and_dawdlers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dialler_refuses_a_false_server() {
+async fn a_client_refuses_a_server_with_the_certificate_of_another_node() {
     let cluster = TestCluster::new(3);
     // Node 3's certificate at node 2's address.
     let config = Config { listen: cluster.address(2).to_owned(), ..Config::default() };
@@ -345,7 +345,7 @@ fn serve_echo(peers: &Handle) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_connection_of_the_data_runtime_ends_with_the_main_one() {
+async fn the_data_runtime_connection_closes_with_the_main_connection() {
     let cluster = TestCluster::new(2);
     let nodes = [cluster.start(1), cluster.start(2)];
     for started in &nodes {
@@ -393,7 +393,7 @@ async fn three_nodes_call_each_other() {
     let long = peers.call(node(2), "echo", long).await.unwrap_err();
     assert!(matches!(long, CallError::TooLong { .. }));
 
-    // A slow call is in the way of nobody: a thousand others finish meanwhile, on the same connection.
+    // A slow call blocks no other call: a thousand calls finish meanwhile on the same connection.
     let begin = Instant::now();
     let slow = call(b"slow");
     let others = futures_util::future::join_all((0..1000).map(|_| call(b"quick")));
@@ -410,7 +410,7 @@ async fn three_nodes_call_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_come_back_with_the_peer_and_time_out_without_it() {
+async fn calls_time_out_or_fail_without_the_peer_and_succeed_after_its_restart() {
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.start(1), cluster.start(2));
     serve_echo(&second.peers);
@@ -425,7 +425,7 @@ async fn calls_come_back_with_the_peer_and_time_out_without_it() {
     assert!(matches!(slow.await.unwrap_err(), CallError::Timeout { timeout_ms: 50, .. }));
     call().await.unwrap();
 
-    // The connection breaks under a waiting call.
+    // The connection is lost while a call is pending.
     let waiting = first.peers.call(node(2), "echo", Bytes::from_static(b"slow"));
     let (waiting, ()) = tokio::join!(waiting, async {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -446,7 +446,7 @@ async fn calls_come_back_with_the_peer_and_time_out_without_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_carry_bytes_and_names() {
+async fn streams_transfer_data_and_identify_the_peer() {
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.start(1), cluster.start(2));
     second.peers.serve_stream("upper", |mut stream| {
@@ -471,7 +471,7 @@ async fn streams_carry_bytes_and_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go_while_the_agent_runs() {
+async fn members_can_be_added_and_removed_at_run_time() {
     let cluster = TestCluster::new(3);
     let (one, three) = (cluster.start(1), cluster.start(3));
     three.peers.serve("echo", |_, body| Box::pin(async move { Ok(body) }));
@@ -489,7 +489,7 @@ async fn members_come_and_go_while_the_agent_runs() {
     assert_eq!(one.peers.others(), [node(2)]);
     one.peers.set_members(&all);
     assert_eq!(call().await.unwrap(), "hello");
-    // It has moved away; nobody is there any more.
+    // The peer's address changes to one where nothing is listening.
     let moved = all.keys().map(|member| (*member, "127.0.0.1:1".to_owned())).collect();
     one.peers.set_members(&moved);
     assert!(matches!(call().await, Err(CallError::Unreachable { .. })));

@@ -15,7 +15,7 @@ const INTERNAL_ORIGINS: u32 = 4;
 /// Reads `postgresql://user[:password]@host[:port]/database`.
 ///
 /// # Errors
-/// What is wrong with it, to be put behind the key's name.
+/// A description of the problem, to be appended to the key's name.
 pub fn target(url: &str) -> Result<synapsedb_pg::Config> {
     synapsedb_pg::Config::from_url(url)
         .map_err(|error| anyhow!("{error}; expected postgresql://user@host:port/database"))
@@ -24,9 +24,9 @@ pub fn target(url: &str) -> Result<synapsedb_pg::Config> {
 /// Checks an attached server once.
 ///
 /// # Errors
-/// Everything that is wrong with it: each a sentence with the setting, its value and the value it needs.
+/// All problems, each as a sentence with the setting, its current value and the required value.
 pub async fn check_once(config: &Config) -> Result<ServerInfo, Vec<String>> {
-    let target = super::target(config).map_err(|error| vec![format!("{error:#}")])?;
+    let target = super::probe_target(config).map_err(|error| vec![format!("{error:#}")])?;
     check(config, &target).await
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn check(
     target: &synapsedb_pg::Config,
 ) -> Result<ServerInfo, Vec<String>> {
     let client = connect(target).await.map_err(|error| vec![explain(config, target, &error)])?;
-    // Nothing else is asked of a server that may not know the answer.
+    // Check the version first, because an unsupported server may not support the other queries.
     let version = number(&client).await.map_err(|error| vec![error.to_string()])?;
     if let Some(why) = unsupported(version.unsigned_abs()) {
         return Err(vec![why]);
@@ -127,7 +127,7 @@ async fn settings(
     Ok(problems)
 }
 
-/// Why there is no session, and what to do.
+/// Explains why the connection failed, with a hint.
 fn explain(config: &Config, target: &synapsedb_pg::Config, error: &Error) -> String {
     let at = target.address();
     let user = &target.user;

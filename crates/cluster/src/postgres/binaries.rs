@@ -10,7 +10,7 @@ pub(super) const MAJOR_MIN: u32 = 15;
 /// The newest major version that is supported.
 pub(super) const MAJOR_MAX: u32 = 18;
 
-/// The programs of one installation.
+/// The binaries of one installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binaries {
     /// Their directory.
@@ -20,11 +20,11 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// The programs in `bin_dir`; else the newest supported ones of the usual places and `PATH`. With `major` only
-    /// those of that version: a data directory needs the version that made it.
+    /// Finds the binaries in `bin_dir`, or else the newest supported version in the standard locations and `PATH`.
+    /// `major` restricts the search to one version, because a data directory requires the version that created it.
     ///
     /// # Errors
-    /// When there are none; the text says what was looked at and what is needed.
+    /// No binaries were found. The error lists the locations searched and the required version.
     pub fn find(bin_dir: Option<&Path>, major: Option<u32>) -> Result<Self> {
         let dirs = bin_dir.map_or_else(usual_places, |dir| vec![dir.to_owned()]);
         let mut seen = Vec::new();
@@ -39,7 +39,7 @@ impl Binaries {
                 Err(None) => {}
             }
         }
-        // Stable: of one version the place that comes first wins.
+        // The sort is stable, so the first location wins among equal versions.
         found.sort_by_key(|binaries| std::cmp::Reverse(binaries.major));
         let fits = |binaries: &&Self| major.is_none_or(|major| binaries.major == major);
         if let Some(binaries) = found.iter().find(fits) {
@@ -58,13 +58,13 @@ impl Binaries {
         );
     }
 
-    /// The path of one program.
+    /// The path of one binary.
     pub fn program(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 }
 
-/// The version in a directory; `Err(None)` when there is no server at all.
+/// Determines the version in a directory. Returns `Err(None)` if the directory has no server binary.
 fn inspect(dir: &Path) -> Result<Binaries, Option<String>> {
     let postgres = dir.join("postgres");
     if !postgres.is_file() {
@@ -101,7 +101,7 @@ fn major_of(version: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
-/// Where Debian, Red Hat, Homebrew and the sources put the programs, and `PATH`.
+/// The binary directories of Debian, Red Hat, Homebrew and source builds, and `PATH`.
 fn usual_places() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for (parent, prefix) in
@@ -127,14 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_as_the_packagers_print_them() {
+    fn the_major_version_is_parsed_from_packaged_version_strings() {
         assert_eq!(major_of("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
         assert_eq!(major_of("postgres (PostgreSQL) 18beta1"), Some(18));
         assert_eq!(major_of("pong"), None);
     }
 
     #[test]
-    fn a_directory_without_programs_is_named() {
+    fn the_error_identifies_a_directory_without_binaries() {
         let dir = tempfile::tempdir().unwrap();
         let error = Binaries::find(Some(dir.path()), None).unwrap_err().to_string();
         assert!(error.contains(&dir.path().display().to_string()), "{error}");

@@ -9,10 +9,10 @@ use super::Config;
 /// The length of a generated password: 192 random bits in hexadecimal.
 const GENERATED_DIGITS: usize = 48;
 
-/// Makes the role and the database on a managed server; what is there is left as it is.
+/// Creates the role and the database on a managed server. Existing objects are left unchanged.
 ///
 /// # Errors
-/// When the server refuses, or the role is missing and there is no verifier for it.
+/// The server returns an error, or the role is missing and has no verifier.
 pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Result<()> {
     let client = connect(&maintenance(target)).await?;
     if !exists(&client, "SELECT 1 FROM pg_roles WHERE rolname = $1", &config.role).await? {
@@ -30,7 +30,7 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
         let create = "SELECT format('CREATE DATABASE %I OWNER %I', $1::text, $2::text)";
         run(&client, create, &config.database, &config.role).await?;
         tracing::info!(database = config.database, "created the database");
-        // Only its owner may add it later, and an ordinary owner may not where the package does not trust it.
+        // Only the database owner could add pgvector later, and only as a superuser unless the extension is trusted.
         let database = connect(target).await?;
         database.batch_execute(include_str!("add_vector.sql")).await?;
     }
@@ -59,7 +59,7 @@ pub(super) async fn speed_up_logins(target: &synapsedb_pg::Config) -> Result<()>
     Ok(())
 }
 
-/// The database that every server has from the start.
+/// The maintenance database, which exists on every server.
 pub(super) fn maintenance(target: &synapsedb_pg::Config) -> synapsedb_pg::Config {
     synapsedb_pg::Config { database: "postgres".to_owned(), ..target.clone() }
 }
@@ -81,7 +81,7 @@ async fn exists(client: &Client, sql: &str, name: &str) -> synapsedb_pg::Result<
     Ok(client.query_opt(sql, &[&name]).await?.is_some())
 }
 
-/// Has the server quote the names, and runs what it made of them.
+/// Has the server build a statement with quoted names, and executes that statement.
 async fn run(client: &Client, sql: &str, first: &str, second: &str) -> synapsedb_pg::Result<()> {
     let statement: String = client.query_one(sql, &[&first, &second]).await?.get(0);
     Ok(client.batch_execute(&statement).await?)

@@ -14,7 +14,7 @@ use super::server::{Server, log_progress, stop_leftover};
 use super::{Binaries, Config, OsUser, config_files, data_dir, target};
 use crate::runtime::wait::Wait;
 
-/// How often a server that starts is asked.
+/// The polling interval while a server starts.
 const POLL: Duration = Duration::from_millis(100);
 /// How long `pg_basebackup` may be idle. It first waits for a checkpoint, whose progress only the source can observe.
 const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -32,7 +32,7 @@ pub struct SourceServer {
     pub major: u32,
 }
 
-/// Another directory for every attempt: what an attempt that was killed still writes must not meet the next.
+/// Each attempt uses a new directory, so that late writes of a killed attempt cannot affect the next attempt.
 pub fn partial(config: &Config) -> Config {
     let name = format!("{PARTIAL_COPY}{}", uuid::Uuid::new_v4().simple());
     Config {
@@ -42,7 +42,7 @@ pub fn partial(config: &Config) -> Config {
     }
 }
 
-/// Removes what attempts that were killed have left, as far as nobody writes there any more.
+/// Removes the directories of killed attempts, unless a process is still writing to them.
 pub fn clear(config: &Config) {
     let timeout = Duration::from_millis(config.stop_timeout_ms);
     let parent = config.data_dir.parent().map(std::fs::read_dir);
@@ -57,11 +57,11 @@ pub fn clear(config: &Config) {
     }
 }
 
-/// Copies a running server with `pg_basebackup` into `config.data_dir`, which is made. Blocks while it advances.
+/// Copies a running server with `pg_basebackup` into `config.data_dir`, which is created. Blocks while it advances.
 /// Tablespaces become in-place tablespaces, because their locations may be in use on this host.
 ///
 /// # Errors
-/// There are no programs of that version, the server refuses, or the disk does.
+/// The binaries of that version are missing, the server rejects the backup, or a write fails.
 pub fn base_backup(config: &Config, source: &SourceServer, report: impl FnMut(&str)) -> Result<()> {
     let user = OsUser::for_server(&config.os_user)?;
     let binaries = Binaries::find(config.bin_dir.as_deref(), Some(source.major))?;
@@ -165,11 +165,11 @@ pub(super) fn succeeded(program: &str, output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Makes `dir`, which is empty, of a whole copy and what has changed since, each in a directory, the whole one first.
-/// Blocks for as long as it takes.
+/// Combines a full backup and its incremental backups into the empty directory `dir`. `layers` are their directories,
+/// the full backup first. Blocks without a timeout.
 ///
 /// # Errors
-/// There are no programs of that version, or they refuse.
+/// The binaries of that version are missing or fail.
 pub fn combine(bin_dir: Option<&Path>, layers: &[PathBuf], dir: &Path) -> Result<()> {
     let last = layers.last().context("there are no backups to combine")?;
     let binaries = Binaries::find(bin_dir, Some(data_dir::major_of(last)?))?;
@@ -182,7 +182,7 @@ pub fn combine(bin_dir: Option<&Path>, layers: &[PathBuf], dir: &Path) -> Result
     succeeded("pg_combinebackup", &output)
 }
 
-/// Makes a stopped server's WAL go on after `lsn`.
+/// Resets a stopped server's WAL so that it continues after `lsn`.
 ///
 /// # Errors
 /// `pg_resetwal` fails.
@@ -204,7 +204,7 @@ pub fn begin_wal_after(config: &Config, lsn: Lsn, timeline: u32) -> Result<()> {
     succeeded("pg_resetwal", &output)
 }
 
-/// The name of a file of `pg_wal`.
+/// The name of a WAL segment file.
 pub fn segment_name(timeline: u32, number: u64, segment_bytes: u64) -> String {
     let per_log = (1_u64 << 32) / segment_bytes;
     format!("{timeline:08X}{:08X}{:08X}", number / per_log, number % per_log)
@@ -237,7 +237,7 @@ pub struct PrivateServer {
 pub struct LoginRejected(String);
 
 impl PrivateServer {
-    /// Starts the server and waits until it takes sessions, its recovery included.
+    /// Starts the server and waits until it has finished recovery and accepts connections.
     ///
     /// # Errors
     /// The server exits, or makes no progress for `postgres.start_timeout_ms`.
@@ -245,7 +245,7 @@ impl PrivateServer {
         Self::begin(config, false, log_progress).await
     }
 
-    /// The same on a copy whose passwords are not known: it asks for none. Reports the progress of recovery.
+    /// Starts the server with trust authentication, for a copy whose passwords are unknown. Reports recovery progress.
     ///
     /// # Errors
     /// As [`PrivateServer::start`].
@@ -282,7 +282,7 @@ impl PrivateServer {
                 reason = private.server.exited(&private.config.log_file) => {
                     bail!("the server on the copy exited: {reason}");
                 }
-                answer = probe(&private.target, private.config.probe_timeout_ms) => match answer {
+                answer = probe(&private.target, private.target.connect_timeout_ms) => match answer {
                     Probe::Alive(_) => return Ok(private),
                     Probe::Busy => "no free connection slots".to_owned(),
                     Probe::Starting(why) | Probe::Failed(why) => why,
@@ -299,12 +299,12 @@ impl PrivateServer {
         }
     }
 
-    /// How it is reached.
+    /// The server's connection parameters.
     pub fn target(&self) -> &synapsedb_pg::Config {
         &self.target
     }
 
-    /// Stops it in order.
+    /// Shuts the server down cleanly.
     pub async fn stop(mut self) {
         self.server.stop(Duration::from_millis(self.config.stop_timeout_ms)).await;
     }

@@ -22,10 +22,10 @@ const PREPARED_MAX: u32 = 262_143;
 /// The prefix of the names of unfinished copies, which are siblings of the data directory.
 pub(super) const PARTIAL_COPY: &str = "pgdata.copy-";
 
-/// Makes the data directory if there is none, and writes the agent's settings. Blocks while `initdb` runs.
+/// Creates the data directory if it is missing, and writes the agent's settings. Blocks while `initdb` runs.
 ///
 /// # Errors
-/// When there are no programs of the right version, `initdb` fails, or the directory is somebody else's.
+/// The binaries of the required version are missing, `initdb` fails, or the directory belongs to someone else.
 pub(super) fn prepare(
     config: &Config,
     user: Option<&OsUser>,
@@ -45,7 +45,7 @@ pub(super) fn prepare(
     Ok(binaries)
 }
 
-/// The major version that made a data directory.
+/// The major version that created a data directory.
 pub fn major_of(dir: &Path) -> Result<u32> {
     let file = dir.join("PG_VERSION");
     let text = std::fs::read_to_string(&file).with_context(|| {
@@ -56,7 +56,7 @@ pub fn major_of(dir: &Path) -> Result<u32> {
         .with_context(|| format!("invalid version in {}: {:?}", file.display(), text.trim()))
 }
 
-/// A command as the server's user, with an environment that does not depend on who called.
+/// A command that runs as the server's user, with an environment that is independent of the caller.
 pub(super) fn command(program: &Path, user: Option<&OsUser>) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/").env_clear().stdin(Stdio::null());
@@ -73,7 +73,7 @@ pub(super) fn command(program: &Path, user: Option<&OsUser>) -> Command {
     command
 }
 
-/// Runs `initdb` in a directory of another name and renames that when it is complete.
+/// Runs `initdb` in a temporary directory, and renames the directory when it is complete.
 fn make(
     config: &Config,
     user: Option<&OsUser>,
@@ -189,7 +189,7 @@ fn given_number(config: &Config, name: &str) -> Option<u32> {
     config.settings.get(name)?.parse().ok()
 }
 
-/// The settings: defaults first, then the user's, then those on which replication rests.
+/// The settings: defaults first, then the user's settings, then the settings that replication requires.
 fn conf(config: &Config, major: u32) -> String {
     let number = |value: u64| value.to_string();
     let defaults = [
@@ -201,7 +201,7 @@ fn conf(config: &Config, major: u32) -> String {
         ("superuser_reserved_connections", number(u64::from(connections(config) / 16).max(3))),
         ("max_prepared_transactions", number(u64::from(prepared_transactions(config)))),
         ("wal_sender_timeout", "60s".to_owned()),
-        // The sessions of a host that is lost would stay for two hours.
+        // Otherwise the sessions of a lost host would remain for two hours.
         ("tcp_keepalives_idle", number(10)),
         ("tcp_keepalives_interval", number(10)),
         ("log_line_prefix", "%m [%p] %q%u@%d %a ".to_owned()),
@@ -239,7 +239,7 @@ fn conf(config: &Config, major: u32) -> String {
     text
 }
 
-/// Who may connect: the agent's superuser from this machine only, everybody else with SCRAM.
+/// The access rules: the agent's superuser connects only from this host, and all other roles use SCRAM.
 fn hba(config: &Config) -> String {
     let mut text =
         "# Written by the SynapseDB agent at every start: set postgres.hba in agent.toml.\n"
@@ -272,14 +272,14 @@ pub(super) fn write_hba(config: &Config, user: Option<&OsUser>) -> Result<()> {
     user.map_or(Ok(()), |user| user.own(&file))
 }
 
-/// Lets whoever may enter the directory of the unix socket in without a password, until the settings are written again.
+/// Enables trust authentication on the Unix-domain socket until the settings are written again.
 pub(super) fn trust_socket(config: &Config, user: Option<&OsUser>) -> Result<()> {
     let file = config.data_dir.join(HBA_FILE);
     write_atomic(&file, b"local all all trust\nlocal replication all trust\n", 0o600)?;
     user.map_or(Ok(()), |user| user.own(&file))
 }
 
-/// The directory of the unix socket, which only the server's user and root may enter.
+/// Creates the directory of the Unix-domain socket, which only the server's user and root can access.
 fn make_socket_dir(dir: &Path, user: Option<&OsUser>) -> Result<()> {
     match std::fs::create_dir(dir) {
         Ok(()) => {
@@ -294,7 +294,7 @@ fn make_socket_dir(dir: &Path, user: Option<&OsUser>) -> Result<()> {
             return Err(error).with_context(|| format!("could not create {}", dir.display()));
         }
     }
-    // Under /tmp anybody may have made it first, to listen in on the agent.
+    // Under /tmp, another user might have created the directory first to eavesdrop on the agent.
     let metadata =
         dir.symlink_metadata().with_context(|| format!("could not read {}", dir.display()))?;
     let own = user.map_or_else(|| rustix::process::geteuid().as_raw(), |user| user.uid);

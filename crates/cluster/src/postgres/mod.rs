@@ -61,17 +61,17 @@ pub type Script = (&'static str, &'static str);
 /// A query that makes the server flush its WAL.
 pub const FLUSH_WAL: &str = include_str!("flush_wal.sql");
 
-/// The password that everybody knows, for clusters that only this machine reaches.
+/// The well-known password for clusters that are reachable only from this host.
 pub const DEFAULT_PASSWORD: &str = "synapsedb";
 
-/// Who runs the server.
+/// Whether the agent manages the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// The agent.
+    /// The agent manages the server.
     #[default]
     Managed,
-    /// Somebody else: systemd, a container, a person.
+    /// The server is managed externally: by systemd, a container runtime or an operator.
     Attached,
 }
 
@@ -79,7 +79,7 @@ pub enum Mode {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Who runs the server.
+    /// Whether the agent manages the server.
     pub mode: Mode,
     /// Attached: `postgresql://superuser@host:port/database`; the password comes from `password_file`.
     pub url: Option<String>,
@@ -93,19 +93,19 @@ pub struct Config {
     pub role_verifier_file: Option<PathBuf>,
     /// The replicated database (managed).
     pub database: String,
-    /// Where `initdb` and `postgres` are; looked for when not set (managed).
+    /// The directory of `initdb` and `postgres`; detected automatically if not set (managed).
     pub bin_dir: Option<PathBuf>,
     /// A Unix-domain socket on which the server requests no password (attached).
     pub trusted_socket: Option<PathBuf>,
     /// The server's data directory (managed).
     pub data_dir: PathBuf,
-    /// Where the server makes its unix socket (managed).
+    /// The directory of the server's Unix-domain socket (managed).
     pub socket_dir: PathBuf,
     /// The server's `listen_addresses` (managed).
     pub listen: String,
     /// The server's port (managed).
     pub port: u16,
-    /// What the server writes to stderr (managed).
+    /// The file that receives the server's stderr (managed).
     pub log_file: PathBuf,
     /// The user that runs the server when the agent is root (managed).
     pub os_user: String,
@@ -115,10 +115,10 @@ pub struct Config {
     pub max_connections: u32,
     /// The server's `shared_buffers`, in MiB (managed).
     pub shared_buffers_mb: u64,
-    /// Further settings, by name (managed); those on which replication rests cannot be changed.
+    /// Additional settings by name (managed). The settings that replication requires cannot be changed.
     #[serde(deserialize_with = "parameters::deserialize")]
     pub settings: std::collections::BTreeMap<String, String>,
-    /// Further lines of `pg_hba.conf`, before those of the agent's (managed).
+    /// Additional `pg_hba.conf` lines, which precede the agent's lines (managed).
     pub hba: Vec<String>,
     /// How many replication slots an attached server must have.
     pub replication_slots_min: u32,
@@ -128,7 +128,7 @@ pub struct Config {
     pub prepared_transactions_min: u32,
     /// Time between two health probes, in milliseconds.
     pub probe_interval_ms: u64,
-    /// Within what a probe must answer, in milliseconds.
+    /// The timeout of a probe, in milliseconds.
     pub probe_timeout_ms: u64,
     /// How many probes in a row may fail before the server counts as down.
     pub probe_failures_max: u32,
@@ -136,9 +136,9 @@ pub struct Config {
     pub start_timeout_ms: u64,
     /// How long a fast shutdown may stall before an immediate one, in milliseconds (managed).
     pub stop_timeout_ms: u64,
-    /// The first wait before another start, in milliseconds; it doubles.
+    /// The initial delay before a restart, in milliseconds; it doubles with each attempt.
     pub retry_min_ms: u64,
-    /// The longest wait before another start, in milliseconds.
+    /// The maximum delay before a restart, in milliseconds.
     pub retry_max_ms: u64,
     /// A copy of the section `[tls]`.
     #[serde(skip)]
@@ -146,6 +146,9 @@ pub struct Config {
     /// The number of `[[member]]` tables.
     #[serde(skip)]
     pub members: u32,
+    /// The settings of a private server that `ALTER SYSTEM` must not override. They are passed on the command line.
+    #[serde(skip)]
+    pub overrides: &'static [&'static str],
 }
 
 impl Default for Config {
@@ -183,32 +186,33 @@ impl Default for Config {
             retry_max_ms: 10_000,
             tls: tls::Config::default(),
             members: 1,
+            overrides: &[],
         }
     }
 }
 
-/// Whether the server takes sessions.
+/// Whether the server accepts connections.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase", tag = "state")]
 pub enum State {
-    /// It is being made, started or checked for the first time.
+    /// The server is being initialized, started or checked for the first time.
     Starting,
-    /// It takes sessions, and roles and database are there.
+    /// The server accepts connections, and the roles and the database exist.
     Ready,
-    /// It does not.
+    /// The server does not accept connections.
     Down {
-        /// Why, in a sentence.
+        /// The reason, as a sentence.
         reason: String,
     },
 }
 
-/// What is known of the server.
+/// The observed state of the server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Health {
-    /// Whether it takes sessions.
+    /// Whether the server accepts connections.
     #[serde(flatten)]
     pub state: State,
-    /// When its postmaster was started, as the server prints it: another text is another start.
+    /// The postmaster's start time, as the server prints it. A different value indicates a restart.
     pub postmaster_started: Option<String>,
     /// `server_version_num`, for example 150018; 0 while unknown.
     pub version: u32,
@@ -217,12 +221,12 @@ pub struct Health {
 }
 
 impl Health {
-    /// Whether the server takes sessions.
+    /// Whether the server accepts connections.
     pub fn is_ready(&self) -> bool {
         self.state == State::Ready
     }
 
-    /// Why the server does not take sessions, if it does not.
+    /// The reason why the server does not accept connections, if any.
     pub fn not_ready(&self) -> Option<String> {
         match &self.state {
             State::Ready => None,
@@ -232,12 +236,12 @@ impl Health {
     }
 }
 
-/// What `/status` shows of the server.
+/// The server's section of `/status`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Status {
-    /// Who runs it.
+    /// Whether the agent manages the server.
     pub mode: Mode,
-    /// How it is.
+    /// The server's health.
     #[serde(flatten)]
     pub health: Health,
     /// `host:port` or the socket by which the agent reaches it.
@@ -274,13 +278,14 @@ impl Metrics {
     }
 }
 
-/// Reads the server's health and says how it is reached.
+/// Provides the server's health and connection parameters.
 #[derive(Clone)]
 pub struct Handle {
     mode: Mode,
     role: Arc<str>,
     health: watch::Receiver<Health>,
     local: Arc<synapsedb_pg::Config>,
+    operation_login_timeout_ms: u64,
     outlives: Arc<AtomicBool>,
     startup: Arc<parameters::Startup>,
     admin_verifier: Option<Arc<str>>,
@@ -308,7 +313,15 @@ impl Handle {
         Self { local: Arc::new(self.local.in_database(name)), admin_verifier: None, ..self.clone() }
     }
 
-    /// The programs of the server's major version. Blocks.
+    /// The handle for work that fails with its login, such as a backup. Its logins have the timeout of [`target`].
+    #[must_use]
+    pub fn for_operations(&self) -> Self {
+        let connect_timeout_ms = self.operation_login_timeout_ms;
+        let local = synapsedb_pg::Config { connect_timeout_ms, ..self.local() };
+        Self { local: Arc::new(local), ..self.clone() }
+    }
+
+    /// The binaries of the server's major version. Blocks.
     ///
     /// # Errors
     /// They are not installed on this host.
@@ -323,17 +336,17 @@ impl Handle {
         self.admin_verifier.as_deref()
     }
 
-    /// The server is not stopped with this agent: the next one adopts it.
+    /// Leaves the server running when this agent stops, so that the next agent adopts it.
     pub fn leave_running(&self) {
         self.outlives.store(true, Ordering::Release);
     }
 
-    /// The health, and a notice of every change of it.
+    /// Subscribes to the server's health.
     pub fn health(&self) -> watch::Receiver<Health> {
         self.health.clone()
     }
 
-    /// Who runs the server.
+    /// Whether the agent manages the server.
     pub fn mode(&self) -> Mode {
         self.mode
     }
@@ -343,12 +356,12 @@ impl Handle {
         &self.role
     }
 
-    /// How the agent's superuser reaches the replicated database.
+    /// The connection parameters of the agent's superuser for the replicated database.
     pub fn local(&self) -> synapsedb_pg::Config {
         (*self.local).clone()
     }
 
-    /// Returns when the server takes sessions, or when `stop` is cancelled.
+    /// Waits until the server accepts connections or `stop` is cancelled.
     pub async fn wait_ready(&self, stop: &Shutdown) {
         let mut health = self.health.clone();
         tokio::select! {
@@ -368,12 +381,12 @@ impl Handle {
     }
 }
 
-/// The component; nothing is started before [`Task::run`].
+/// Creates the component. Nothing is started before [`Task::run`].
 ///
 /// # Errors
-/// When the password file cannot be read or the url is no url.
+/// The password file cannot be read, or the URL is invalid.
 pub fn new(config: Config) -> Result<Component<Handle>> {
-    let local = Arc::new(target(&config)?);
+    let local = Arc::new(probe_target(&config)?);
     let health = Health {
         state: State::Starting,
         postmaster_started: None,
@@ -390,6 +403,7 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         role,
         health,
         local: Arc::clone(&local),
+        operation_login_timeout_ms: operation_login_timeout_ms(&config),
         outlives: Arc::default(),
         startup: Arc::new(parameters::Startup::new(config.clone())),
         admin_verifier: None,
@@ -416,12 +430,22 @@ pub fn new(config: Config) -> Result<Component<Handle>> {
         .with_readiness_check("postgres", move || needed.borrow().not_ready()))
 }
 
-/// How the agent's superuser reaches the replicated database.
+/// How an operation reaches the replicated database as the agent's superuser. A login may take as long as a start of
+/// the server, because it is not repeated.
 ///
 /// # Errors
 /// The password file cannot be read, or the URL is invalid.
 pub fn target(config: &Config) -> Result<synapsedb_pg::Config> {
     Ok(settings::pinned(&login(config)?))
+}
+
+/// Like [`target`], for probes and loops, which must notice an unresponsive server and then try again.
+fn probe_target(config: &Config) -> Result<synapsedb_pg::Config> {
+    Ok(synapsedb_pg::Config { connect_timeout_ms: config.probe_timeout_ms, ..target(config)? })
+}
+
+fn operation_login_timeout_ms(config: &Config) -> u64 {
+    config.start_timeout_ms.max(config.probe_timeout_ms)
 }
 
 fn login(config: &Config) -> Result<synapsedb_pg::Config> {
@@ -438,7 +462,7 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
         (Some(url), Mode::Attached) => {
             let mut target =
                 attached::target(url).map_err(|why| anyhow::anyhow!("postgres.url {why}"))?;
-            target.connect_timeout_ms = config.probe_timeout_ms;
+            target.connect_timeout_ms = operation_login_timeout_ms(config);
             target.tls.root_file.get_or_insert_with(|| config.tls.ca.clone());
             if config.tls.required {
                 target.tls.mode = target.tls.mode.max(SslMode::Require);
@@ -454,7 +478,7 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
             user: config.agent_role.clone(),
             password: password()?,
             database: config.database.clone(),
-            connect_timeout_ms: config.probe_timeout_ms,
+            connect_timeout_ms: operation_login_timeout_ms(config),
             ..synapsedb_pg::Config::default()
         }),
     }

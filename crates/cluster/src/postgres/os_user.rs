@@ -9,16 +9,16 @@ use anyhow::{Context as _, Result};
 /// An unprivileged user of the system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OsUser {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// Its number.
+    /// The user ID.
     pub uid: u32,
-    /// The number of its main group.
+    /// The ID of the primary group.
     pub gid: u32,
 }
 
 impl OsUser {
-    /// Who runs the server: `name` when this process is root, otherwise (`None`) whoever runs this process.
+    /// The user that runs the server: `name` if this process is root, and otherwise `None` for the current user.
     ///
     /// # Errors
     /// When this process is root and there is no such user.
@@ -47,10 +47,10 @@ impl OsUser {
         command.uid(self.uid).gid(self.gid);
     }
 
-    /// Gives this user a file or a directory.
+    /// Makes this user the owner of a file or directory.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// The owner cannot be changed.
     pub fn own(&self, path: &Path) -> Result<()> {
         std::os::unix::fs::chown(path, Some(self.uid), Some(self.gid)).with_context(|| {
             format!("could not change the owner of {} to {}", path.display(), self.name)

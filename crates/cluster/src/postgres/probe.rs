@@ -26,38 +26,38 @@ pub struct ServerInfo {
 /// The outcome of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// It answered.
+    /// The server responded.
     Alive(ServerInfo),
-    /// It answered that it has no session left, or that a catalog is locked.
+    /// The server reported that it has no free connection slot, or that a catalog is locked.
     Busy,
-    /// It answered that it takes none yet.
+    /// The server reported that it does not accept connections yet.
     Starting(String),
-    /// It did not answer, or refused: the sentence says why.
+    /// The server did not respond or refused the connection, for the given reason.
     Failed(String),
     /// The server runs, but lacks the role or the database, or does not admit the role.
     Rejected(String),
 }
 
-/// How long one session is asked before the server has to take a new one: a login costs it some fifty times as much as
-/// an answer.
+/// How long a session is reused before the server must accept a new connection. A login costs the server about fifty
+/// times as much as a query.
 const SESSION_MAX: Duration = Duration::from_secs(5);
 
-/// Asks a server again and again, for as long as the agent runs.
+/// Probes a server repeatedly while the agent runs.
 #[derive(Default)]
 pub(super) struct Prober {
-    /// The one that answered last, and since when there is it.
+    /// The session that responded last, and the time at which it was opened.
     session: Option<(Connection, Instant)>,
 }
 
 impl Prober {
-    /// Whether the server takes sessions, within `timeout_ms`. A session that breaks says nothing yet: the server may
-    /// have ended no more than it, so a new one is asked at once.
+    /// Checks within `timeout_ms` whether the server accepts connections. A broken session is inconclusive, because the
+    /// server may have terminated only that session, so a new session is tried immediately.
     pub(super) async fn probe(&mut self, target: &synapsedb_pg::Config, timeout_ms: u64) -> Probe {
         within(target, timeout_ms, self.ask(target, timeout_ms / 4)).await
     }
 
     async fn ask(&mut self, target: &synapsedb_pg::Config, lock_timeout_ms: u64) -> Probe {
-        // Taken: one that does not answer in time is not asked again.
+        // Take the session, so that it is not reused if it times out.
         let mut old = self.session.take();
         if let Some((session, since)) = &mut old {
             let response = match since.elapsed() < SESSION_MAX {
@@ -97,7 +97,7 @@ impl Prober {
             }
             Err(probe) => {
                 if probe == Probe::Busy {
-                    // What is there is not given up for what is not to be had.
+                    // Keep the old session while no new session can be opened.
                     self.session = old;
                 }
                 probe
@@ -121,7 +121,7 @@ async fn is_catalog_locked(session: &mut Connection) -> bool {
     }
 }
 
-/// Opens a session and asks once, within `timeout_ms`.
+/// Opens a session and probes once, within `timeout_ms`.
 pub(super) async fn probe(target: &synapsedb_pg::Config, timeout_ms: u64) -> Probe {
     let ask = async {
         let mut session = match login(target).await {

@@ -19,9 +19,9 @@ use crate::runtime::wait::{Timeout, Wait};
 
 /// How long an immediate shutdown may take before the process is killed.
 const IMMEDIATE: Duration = Duration::from_secs(5);
-/// How much of the log is looked through for the reason of an end.
+/// How much of the log's end is searched for the reason of an exit.
 const LOG_TAIL_BYTES: u64 = 8 * 1024;
-/// How often the postmaster is looked at, and at how many looks in a row it must be stopped.
+/// The interval between checks of the postmaster, and the number of consecutive checks that must find it stopped.
 const LOOKED_EVERY: Duration = Duration::from_millis(200);
 const STOPPED_LOOKS: u32 = 3;
 
@@ -30,7 +30,7 @@ pub(super) struct Server {
     process: Process,
     /// `None` when it was adopted.
     child: Option<Child>,
-    /// Where the log ended when it was started.
+    /// The end of the log when the server was started.
     log_from: u64,
     data_dir: PathBuf,
 }
@@ -41,12 +41,12 @@ pub(super) struct SuspensionDetector {
     /// The checkpointer of an adopted server. The kernel resumes a stopped postmaster when its agent dies, but not its
     /// children: the server then accepts sessions, but cannot replicate.
     oldest_child: Option<Process>,
-    /// At so many in a row it was. They are counted and not timed: the whole machine may have stood still.
+    /// The consecutive checks that found the server stopped. Counted, not timed: the whole host may have been paused.
     looks: u32,
 }
 
 impl SuspensionDetector {
-    /// Returns when it is stopped. Cancel safe.
+    /// Waits until the server is stopped. Cancel safe.
     pub(super) async fn suspended(&mut self) {
         while self.looks < STOPPED_LOOKS {
             tick::rest(LOOKED_EVERY).await;
@@ -54,7 +54,7 @@ impl SuspensionDetector {
         }
     }
 
-    /// Returns when it goes on, or has ended.
+    /// Waits until the server resumes or exits.
     pub(super) async fn resumed(&mut self) {
         self.looks = 0;
         while self.is_stopped() {
@@ -69,8 +69,8 @@ impl SuspensionDetector {
 }
 
 impl Server {
-    /// The server that already runs on the data directory, stopped first if it listens elsewhere than configured;
-    /// else a new one.
+    /// Adopts the server that is running on the data directory, or starts one. A server that does not listen at the
+    /// configured address is stopped first.
     pub(super) async fn adopt_or_start(
         config: &Config,
         user: Option<&OsUser>,
@@ -111,7 +111,8 @@ impl Server {
             .with_context(|| format!("could not open {}", config.log_file.display()))?;
         let mut command = data_dir::command(&binaries.program("postgres"), user);
         command.arg("-D").arg(&config.data_dir).stdout(log.try_clone()?).stderr(log);
-        // Its own group: a Ctrl-C at the terminal is for the agent, which stops the server in order.
+        command.args(config.overrides.iter().flat_map(|setting| ["-c", *setting]));
+        // Use a separate process group, so that Ctrl-C reaches only the agent, which shuts the server down cleanly.
         command.process_group(0);
         let child =
             tokio::process::Command::from(command).spawn().context("could not run postgres")?;
@@ -120,23 +121,23 @@ impl Server {
         Ok(Self { process, child: Some(child), log_from, data_dir: config.data_dir.clone() })
     }
 
-    /// Tells from now on whether a signal has stopped it.
+    /// Starts detecting whether a signal has stopped the server.
     pub(super) fn suspension(&self) -> SuspensionDetector {
         let oldest_child = self.is_adopted().then(|| self.process.oldest_child()).flatten();
         let mut detector = SuspensionDetector { process: self.process, oldest_child, looks: 0 };
-        // The first probe would succeed before the detector has looked often enough.
+        // The first probe would succeed before the detector has run enough checks.
         if detector.is_stopped() {
             detector.looks = STOPPED_LOOKS;
         }
         detector
     }
 
-    /// Whether an agent before this one started it.
+    /// Whether a previous agent started the server.
     pub(super) fn is_adopted(&self) -> bool {
         self.child.is_none()
     }
 
-    /// Returns, with the reason, when the process has ended. Cancel safe.
+    /// Waits until the process exits, and returns the reason. Cancel safe.
     pub(super) async fn exited(&mut self, log_file: &Path) -> String {
         let how = match &mut self.child {
             Some(child) => match child.wait().await {
@@ -208,10 +209,10 @@ fn shut_down(
     })
 }
 
-/// Stops a server that a killed agent left on a data directory; blocks. Tells its pid if there was one.
+/// Stops a server that a killed agent left on a data directory, and returns its PID if there was one. Blocks.
 ///
 /// # Errors
-/// When it does not stop; the text names its pid.
+/// The server does not stop. The error contains its PID.
 pub fn stop_leftover(data_dir: &Path, timeout: Duration) -> Result<Option<u32>> {
     stop_reporting(data_dir, timeout, log_progress)
 }
@@ -254,11 +255,11 @@ fn running_on_copy(config: &Config) -> Option<Process> {
     lock.postmaster(&config.data_dir.with_file_name(name)).filter(|_| is_copy)
 }
 
-/// What sessions log when the server ends: never the reason of its end.
+/// Messages that sessions log as a consequence of a server exit, and that are never its cause.
 const CONSEQUENCES: [&str; 3] =
     ["terminating connection", "connection to client lost", "the database system is"];
 
-/// What the log says, since `from`, that ended the server: the last fatal message and its hint.
+/// The reason for the server's exit according to the log after `from`: the last fatal message and its hint.
 fn last_words(log_file: &Path, from: u64) -> Option<String> {
     let mut file = std::fs::File::open(log_file).ok()?;
     let length = file.metadata().ok()?.len();

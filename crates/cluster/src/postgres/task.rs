@@ -14,7 +14,7 @@ use super::{Config, Handle, Health, Metrics, Mode, OsUser, State, attached, boot
 use crate::runtime::tasks::Shutdown;
 use crate::runtime::tick;
 
-/// How often a server that is starting is asked.
+/// The polling interval while the server starts.
 const STARTING_POLL: Duration = Duration::from_millis(100);
 /// A server that was ready for this long has not failed to start.
 const STABLE: Duration = Duration::from_secs(30);
@@ -37,9 +37,9 @@ pub struct Task {
 
 /// How one run of the server ended.
 enum ServerExit {
-    /// Shutdown was asked for, and the server is stopped.
+    /// Shutdown was requested, and the server is stopped.
     Requested,
-    /// It ended, or could not be started.
+    /// The server exited or could not be started.
     Failed {
         reason: String,
         /// How long it was ready.
@@ -63,7 +63,7 @@ impl Task {
     /// is stopped.
     ///
     /// # Errors
-    /// Never by itself: what fails is told in the health and tried again.
+    /// None in normal operation: failures are reported in the health state and retried.
     pub async fn run(self, stop: Shutdown) -> Result<()> {
         match self.config.mode {
             Mode::Managed => self.manage(&stop).await,
@@ -102,7 +102,7 @@ impl Task {
         }
     }
 
-    /// Makes, adopts or starts the server, and stays with it until it ends.
+    /// Initializes, adopts or starts the server, and supervises it until it exits.
     async fn run_server(&self, stop: &Shutdown) -> ServerExit {
         let mut server = match self.start().await {
             Ok(server) => server,
@@ -180,7 +180,7 @@ impl Task {
         Ok(server)
     }
 
-    /// Waits, then probes; the first time the role and the database are made before the server counts as alive.
+    /// Waits, then probes. The first time, the role and the database are created before the server counts as alive.
     async fn ask(&self, prober: &mut Prober, wait: Duration, made: bool) -> Probe {
         tick::rest(wait).await;
         if !made {
@@ -236,7 +236,7 @@ impl Task {
                     failures = 0;
                     self.ready(facts);
                 }
-                // Started anew: its settings may be others.
+                // The server has restarted, so its settings may have changed.
                 Probe::Alive(_) => {
                     checked = None;
                     wait = Duration::ZERO;
@@ -250,8 +250,8 @@ impl Task {
         }
     }
 
-    /// Whoever names a verifier for the role has its agent make role and database on an attached server, too. Tells
-    /// whether they are there now.
+    /// Creates the role and the database on an attached server if a verifier is configured for the role. Returns
+    /// whether they exist now.
     async fn make_database_of_attached(&self) -> bool {
         if self.config.role_verifier_file.is_none() {
             return false;
@@ -304,7 +304,7 @@ impl Task {
         self.change(|health| health.state = State::Down { reason });
     }
 
-    /// Watchers are told only of real changes.
+    /// Notifies watchers only if the health actually changes.
     fn change(&self, change: impl FnOnce(&mut Health)) {
         self.health.send_if_modified(|health| {
             let before = health.clone();

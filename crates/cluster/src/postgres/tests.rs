@@ -58,7 +58,7 @@ impl Node {
         Process::find(text.lines().next().unwrap().parse().unwrap()).unwrap()
     }
 
-    /// The same server, as somebody who is only told its address sees it.
+    /// The configuration for attaching to the same server by its address.
     fn attached(&self, user: &str, password: &str) -> Config {
         let file = self.dir.path().join(format!("{user}.password"));
         std::fs::write(&file, password).unwrap();
@@ -105,7 +105,7 @@ async fn text(target: &synapsedb_pg::Config, sql: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_managed_server_is_made_killed_adopted_and_stopped() {
+async fn a_managed_server_is_initialized_restarted_after_a_kill_adopted_and_stopped() {
     let node = Node::new();
     let running = node.start();
     let first = running.ready().await;
@@ -136,7 +136,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
     assert_eq!(second.system_identifier, first.system_identifier);
     assert_eq!(text(&tcp, "SELECT x::text FROM public.kept").await, "7");
 
-    // An agent that ends without a word leaves the server running; the next one adopts it.
+    // An agent that is killed leaves the server running, and the next agent adopts it.
     let postmaster = node.postmaster();
     running.task.abort();
     let adopting = node.start();
@@ -144,7 +144,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
     assert_eq!(third.postmaster_started, second.postmaster_started);
     assert_eq!(node.postmaster(), postmaster);
 
-    // The end of an adopted server is seen as well.
+    // The exit of an adopted server is detected too.
     postmaster.signal(Signal::KILL);
     adopting.until(|health| !health.is_ready()).await;
     adopting.ready().await;
@@ -156,7 +156,7 @@ async fn a_managed_server_is_made_killed_adopted_and_stopped() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_says_why_and_is_tried_again() {
+async fn a_server_that_fails_to_start_is_reported_as_down_with_the_reason() {
     let mut node = Node::new();
     node.config.bin_dir = Some(node.dir.path().join("nowhere"));
     let running = node.start();
@@ -176,7 +176,7 @@ async fn what_cannot_be_started_says_why_and_is_tried_again() {
 }
 
 #[tokio::test]
-async fn an_attached_server_is_checked_for_everything_at_once() {
+async fn one_check_reports_all_problems_of_an_attached_server() {
     let node = Node::new();
     let running = node.start();
     running.ready().await;
@@ -195,7 +195,7 @@ async fn an_attached_server_is_checked_for_everything_at_once() {
     let plain = check_once(&node.attached("synapsedb", "synapsedb")).await.unwrap_err();
     assert!(plain.iter().any(|problem| problem.contains("is not a superuser")), "{plain:?}");
 
-    // The health follows the server: settings that are wrong after a restart, then right again.
+    // The health tracks the server: a restart with invalid settings, then with valid settings.
     let watching = run(Config { probe_interval_ms: 50, ..good.clone() });
     watching.ready().await;
     running.stop().await;
@@ -230,7 +230,7 @@ fn break_settings(data_dir: &Path, broken: bool) {
     std::fs::write(data_dir.join("postgresql.auto.conf"), settings).unwrap();
 }
 
-/// Starts the server as somebody else would.
+/// Starts the server externally, without the agent.
 fn start_as_is(node: &Node) -> Process {
     let user = OsUser::for_server("postgres").unwrap();
     let binaries = Binaries::find(None, None).unwrap();
@@ -414,14 +414,14 @@ async fn limits_that_are_too_low_for_two_phase_commit_are_reported() {
 }
 
 #[tokio::test]
-async fn nobody_there() {
+async fn an_unreachable_attached_server_is_reported() {
     let node = Node::new();
     let problems = check_once(&node.attached("synapsedb_agent", "sesame")).await.unwrap_err();
     assert!(problems[0].contains("could not connect to"), "{problems:?}");
 }
 
 #[test]
-fn verifiers_are_recognised() {
+fn a_verifier_matches_only_its_password() {
     assert!(password::belongs_to(&verifier("synapsedb"), "synapsedb"));
     assert!(!password::belongs_to(&verifier("Synapsedb"), "synapsedb"));
     assert!(!password::belongs_to("md5abc", "synapsedb"));

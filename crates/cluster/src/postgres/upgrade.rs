@@ -11,11 +11,11 @@ use super::progress::run_program;
 use super::{Binaries, Config, OsUser, data_dir, target};
 use crate::os::files::make_dir;
 
-/// Makes the data of `new` of that of `old`, which stays as it is. `commit_times` are the oldest and the newest
-/// transaction that has one. Blocks for as long as it takes.
+/// Creates the data directory of `new` from that of `old`, which is left unchanged. `commit_times` are the oldest and
+/// the newest transaction that has a commit timestamp. Blocks without a timeout.
 ///
 /// # Errors
-/// What PostgreSQL's programs refuse, in their words.
+/// One of PostgreSQL's programs fails. The error contains its message.
 pub fn copy(
     old: &Config,
     new: &Config,
@@ -27,7 +27,7 @@ pub fn copy(
     let from = Binaries::find(old.bin_dir.as_deref(), Some(data_dir::major_of(&old.data_dir)?))?;
     let to = data_dir::prepare(new, user, password.as_deref())?;
     match_storage(old, new, user, &to)?;
-    // It leaves scripts where it runs.
+    // pg_upgrade leaves scripts in its working directory.
     let scratch = data_dir::sibling(&new.data_dir, "run");
     make_dir(&scratch, 0o700)?;
     user.map_or(Ok(()), |user| user.own(&scratch))?;
@@ -42,6 +42,11 @@ pub fn copy(
         command.arg(option).arg(path);
     }
     command.args(["--username", &old.agent_role]);
+    for (option, server) in [("--old-options", old), ("--new-options", new)] {
+        for setting in server.overrides {
+            command.arg(option).arg(format!("-c {setting}"));
+        }
+    }
     // Its servers detach from it, so an idle pg_upgrade may be waiting for work that cannot be observed.
     let output =
         run_program(&mut command, Duration::MAX, report).context("could not run pg_upgrade")?;
@@ -50,7 +55,7 @@ pub fn copy(
     let failure = said.rsplit(" ok\n").next().unwrap_or_default();
     ensure!(output.status.success(), "pg_upgrade failed:\n{}", failure.trim());
 
-    // Transactions keep their numbers, and these files have had one form since PostgreSQL 9.5.
+    // Transaction IDs are preserved, and the format of these files has not changed since PostgreSQL 9.5.
     for entry in std::fs::read_dir(old.data_dir.join("pg_commit_ts"))? {
         let entry = entry?;
         overlay(&entry.path(), &new.data_dir.join("pg_commit_ts").join(entry.file_name()), user)?;
@@ -87,7 +92,7 @@ fn match_storage(
     Ok(())
 }
 
-/// Writes a file over the beginning of another: the pages that the new server has added behind it stay.
+/// Overwrites the start of a file with another file, preserving the pages that the new server has appended.
 fn overlay(from: &Path, to: &Path, user: Option<&OsUser>) -> Result<()> {
     let write = || {
         let mut file = File::options().create(true).truncate(false).write(true).open(to)?;

@@ -11,10 +11,10 @@ use axum::{Json, Router};
 use openraft::ServerState;
 use serde::{Deserialize, Serialize};
 use synapsedb_core::ids::{Incarnation, NodeId};
-use synapsedb_core::state::{Addresses, ClusterState, Command, Level, Outcome};
+use synapsedb_core::state::{Addresses, ClusterState, Command, Level, MemberStatus, Outcome};
 use utoipa::{OpenApi, ToSchema};
 
-use super::{Handle, ProposeError, node_id};
+use super::{Handle, ProposeError, node_id, voters};
 use crate::http::api::ErrorBody;
 
 /// What one node knows of the agreement.
@@ -178,12 +178,35 @@ pub async fn change_members(
             return ErrorBody::new("refused", text).with(StatusCode::CONFLICT);
         }
         ChangeBody::Require { level } => Command::RaiseLevel { level },
-        ChangeBody::Remove { node } => Command::RemoveMember { node },
+        ChangeBody::Remove { node } => return remove(&handle, node).await,
     };
     answer(handle.propose(command).await)
 }
 
-/// What a route answers that has proposed a command.
+/// Removes a member once it no longer votes, so that its host can be shut down as soon as the response arrives.
+async fn remove(handle: &Handle, node: NodeId) -> Response {
+    let status = handle.state().members.get(&node).map(|member| member.status);
+    if status.is_some_and(|status| status != MemberStatus::Removed) {
+        match handle.propose(Command::DismissMember { node }).await {
+            // The removal is then refused as well, or has already happened.
+            Ok(Outcome::Refused(_)) => {}
+            Ok(Outcome::Applied | Outcome::Unchanged) => {
+                if !voters::await_demotion(&handle.shared, node).await {
+                    let text = format!(
+                        "could not remove node {node}: it is still a Raft voter. It no longer serves clients. Check \
+                         that a majority of the other nodes is running, and try again"
+                    );
+                    return ErrorBody::new("no_majority", text)
+                        .with(StatusCode::SERVICE_UNAVAILABLE);
+                }
+            }
+            failed @ Err(_) => return answer(failed),
+        }
+    }
+    answer(handle.propose(Command::RemoveMember { node }).await)
+}
+
+/// Converts the result of a proposal to an HTTP response.
 pub fn answer(proposed: Result<Outcome, ProposeError>) -> Response {
     match proposed {
         Err(error @ ProposeError::OlderMember { .. }) => {

@@ -19,8 +19,8 @@ const MESSAGE_BYTES: usize = 256 * 1024;
 /// How many entries stay in memory. A new entry is read once per follower, and once more to apply it.
 const LATEST_MAX: usize = 4;
 
-/// openraft's view of the log. openraft calls it from one task, one call after the other, which makes all writes of
-/// votes and entries follow each other as it demands; redb allows one write transaction at a time besides.
+/// openraft's log storage. openraft calls it sequentially from one task, which serializes the writes of votes and
+/// entries as openraft requires. redb also allows only one write transaction at a time.
 #[derive(Clone)]
 pub(super) struct Log {
     store: Store,

@@ -26,7 +26,7 @@ use super::decision_store::{self, Changes};
 use super::store::{self, Store, name};
 
 openraft::declare_raft_types!(
-    /// What openraft is about here.
+    /// The type configuration for openraft.
     pub(super) TypeConfig:
         D = Request,
         R = Outcome,
@@ -38,10 +38,10 @@ openraft::declare_raft_types!(
 /// An entry of the log.
 pub(super) type Entry = openraft::Entry<TypeConfig>;
 
-/// How many outcomes are remembered to recognise a repeated request.
+/// The number of outcomes that are retained to detect a repeated request.
 const REMEMBERED: usize = 256;
 
-/// A command with a name, so that a request that is repeated counts once.
+/// A command with an ID, so that a repeated request takes effect only once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(super) id: Uuid,
@@ -65,7 +65,7 @@ pub(super) struct AppliedState {
 }
 
 impl AppliedState {
-    /// What the cluster had agreed on.
+    /// The agreed cluster state.
     pub(super) fn into_state(self) -> ClusterState {
         self.state
     }
@@ -88,7 +88,7 @@ impl StoredSnapshot {
         Self { meta, content }
     }
 
-    /// Together with the removal of what it replaces: no kill comes in between.
+    /// Installs the snapshot and purges the entries that it replaces, in one crash-safe transaction.
     fn install(mut self, transaction: &redb::WriteTransaction) -> anyhow::Result<()> {
         store::put(transaction, name::SNAPSHOT, &self)?;
         let decisions = std::mem::take(&mut self.content.decisions);
@@ -143,7 +143,7 @@ impl Machine {
         let mut jobs = self.jobs.borrow().clone();
         let outcomes = entries.into_iter().map(|entry| applied.apply(entry, &mut jobs)).collect();
         let changed_jobs = Some(jobs).filter(|jobs| !Arc::ptr_eq(jobs, &self.jobs.borrow()));
-        // Nobody sees a state that a crash could take back.
+        // Persist before publishing, so that no reader sees a state that a crash could undo.
         let (stored, stored_jobs) = (applied.clone(), changed_jobs.clone());
         let written = self.store.write(move |transaction| {
             if let Some(jobs) = stored_jobs {
@@ -174,7 +174,7 @@ impl Machine {
         outcomes
     }
 
-    /// Takes over what is on disk now, and tells everybody.
+    /// Adopts the state that is now on disk, and notifies the watchers.
     fn publish(&mut self, applied: AppliedState) {
         self.applied = applied;
         self.state.send_if_modified(|state| {
@@ -320,8 +320,8 @@ fn decision_commands(
     commands
 }
 
-/// How far term and index leap when a cluster is founded anew: beyond what any member that is left can have, though it
-/// has stood for election in vain for years.
+/// How far the term and the index advance when a cluster is bootstrapped again: further than any remaining member can
+/// have reached, even after years of failed elections.
 const LEAP: u64 = 1 << 30;
 
 /// Replaces the log by a snapshot in which `me` is the only voter, and the `lost` members are removed.
@@ -355,7 +355,7 @@ pub(super) async fn force_single_voter(
     Ok(written.await?)
 }
 
-/// Makes a snapshot of the state as it was when the builder was made.
+/// Builds a snapshot of the state at the time when the builder was created.
 pub(super) struct Builder {
     store: Store,
     applied: AppliedState,

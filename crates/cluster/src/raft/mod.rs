@@ -54,20 +54,21 @@ mod voters;
 
 pub use propose::ProposeError;
 pub use task::Task;
+pub(crate) use voters::FAREWELL;
 
-/// The pace, the limits and the place of the Raft log.
+/// The timing, limits and location of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The directory of `raft.redb`. Beside the directory, a file `raft.started` remembers that the log exists.
+    /// The directory of `raft.redb`. The file `raft.started` next to the directory records that the log exists.
     pub dir: PathBuf,
     /// Time between two heartbeats of a leader.
     pub heartbeat_ms: u64,
-    /// The shortest time without a leader after which a node stands for election.
+    /// The minimum election timeout: the time without a leader after which a node starts an election.
     pub election_min_ms: u64,
-    /// The longest such time; also the leader's lease: no node votes for another within it.
+    /// The maximum election timeout. It is also the leader's lease, during which no node votes for another candidate.
     pub election_max_ms: u64,
-    /// How long a proposal looks for a leader and waits for its commit.
+    /// The timeout for a proposal to find a leader and commit.
     pub propose_timeout_ms: u64,
     /// A leader whose write to disk takes longer than this stops its heartbeats, so that another is elected.
     pub disk_stall_ms: u64,
@@ -75,9 +76,9 @@ pub struct Config {
     pub snapshot_entries: u64,
     /// How many entries that a snapshot covers are kept for followers that are a little behind.
     pub keep_entries: u64,
-    /// The size of the pieces in which a snapshot travels.
+    /// The size of the chunks in which a snapshot is sent.
     pub snapshot_chunk_bytes: u64,
-    /// How long one piece of a snapshot may take.
+    /// The timeout for sending one snapshot chunk.
     pub snapshot_timeout_ms: u64,
 }
 
@@ -123,7 +124,7 @@ impl Config {
             // See `Task::compact`.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
-            // A follower further behind than a snapshot interval and what is kept gets the snapshot.
+            // A follower that lags by more than a snapshot interval plus the retained entries receives the snapshot.
             replication_lag_threshold: self
                 .snapshot_entries
                 .saturating_add(self.keep_entries)
@@ -137,8 +138,8 @@ impl Config {
     }
 }
 
-/// What the cluster had agreed on when the agent of this node, which must not run, was stopped; `None` when there is no
-/// log that can be read.
+/// The agreed cluster state at the time when this node's agent stopped; `None` if there is no readable log. The agent
+/// must not be running.
 pub fn last_state(dir: &Path, identity: &Identity) -> Option<ClusterState> {
     if !dir.join(store::FILE).exists() {
         return None;
@@ -150,8 +151,8 @@ pub fn last_state(dir: &Path, identity: &Identity) -> Option<ClusterState> {
     Some(loaded.applied.into_state())
 }
 
-/// Makes this node, whose agent must not run, the only voter, and removes the `lost` members. The other members that
-/// are left get its state when they start, and vote again.
+/// Makes this node the only voter, and removes the `lost` members. Its agent must not be running. The remaining members
+/// receive its state when they start, and become voters again.
 ///
 /// # Errors
 /// The log cannot be read or written; it is unchanged then.
@@ -176,7 +177,7 @@ const FOUNDER: &str = "founder";
 
 type RaftNode = openraft::Raft<machine::TypeConfig>;
 
-/// What the handle, the task and the services share.
+/// The state shared by the handle, the task and the services.
 struct Shared {
     config: Config,
     identity: Identity,
@@ -210,11 +211,11 @@ pub struct Handle {
     projection: Option<Arc<projection::Projection>>,
 }
 
-/// Opens and verifies the log, starts Raft, and serves its calls. The member with the lowest number founds the
-/// cluster when its log has never held anything.
+/// Opens and verifies the log, starts Raft, and serves its calls. The member with the lowest ID bootstraps the cluster
+/// if its log has always been empty.
 ///
 /// # Errors
-/// A setting is out of range; the log is damaged, of another node, or gone; this node is not among the members.
+/// A setting is out of range; the log is damaged, missing or belongs to another node; or this node is not a member.
 pub async fn new(
     config: Config,
     identity: Identity,
@@ -319,9 +320,9 @@ impl Handle {
         self.projection.as_ref().map_or(DatabaseId::MAIN, |projection| projection.id)
     }
 
-    /// Proposes `command` and waits until it is committed and applied, at most `raft.propose_timeout_ms`; a node that
-    /// does not lead hands it to the leader. A proposal counts once, however often it had to be repeated on the way.
-    /// When it is answered, [`Handle::state`] of this node includes it, unless this node is far behind.
+    /// Proposes `command` and waits up to `raft.propose_timeout_ms` until it is committed and applied. A follower
+    /// forwards it to the leader. A proposal takes effect once, however often it is retried. When this returns,
+    /// [`Handle::state`] of this node includes the command, unless this node lags far behind.
     ///
     /// # Errors
     /// [`ProposeError`]: the command may still be committed later.
@@ -366,7 +367,7 @@ impl Handle {
         }
     }
 
-    /// The replicated state as it changes.
+    /// Subscribes to the replicated state.
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
         match &self.projection {
             Some(projection) => projection.current().subscribe(),
@@ -403,8 +404,8 @@ impl Handle {
         })
     }
 
-    /// Stands for election as soon as the others may vote, for one who knows that the leader is gone. By itself Raft
-    /// waits up to twice as long, so that not all stand at once.
+    /// Starts an election as soon as the other members may vote, for a caller that knows that the leader is gone. Raft
+    /// would otherwise wait up to twice as long, to avoid simultaneous elections.
     pub fn stand_for_election(&self) {
         let Shared { config, election, .. } = &*self.shared;
         if election.silence_ms() > self.shared.timing().leader_lease_ms() + config.heartbeat_ms / 4
@@ -439,7 +440,7 @@ impl Handle {
         Duration::from_millis(self.shared.timing().commit_delay_ms())
     }
 
-    /// What `GET /raft/status` says.
+    /// The response of `GET /raft/status`.
     pub fn status(&self) -> api::StatusBody {
         api::StatusBody::new(self)
     }
@@ -494,7 +495,7 @@ impl Shared {
     }
 }
 
-/// A Raft id as a node.
+/// Converts a Raft ID to a node ID.
 fn node_id(id: u64) -> Option<NodeId> {
     u16::try_from(id).ok().and_then(NodeId::new)
 }

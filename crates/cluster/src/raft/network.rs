@@ -35,7 +35,7 @@ const VOTE: &str = "raft.vote";
 const PRE_VOTE: &str = "raft.pre_vote";
 const SNAPSHOT: &str = "raft.snapshot";
 const UUID_BYTES: usize = 16;
-/// How long an unreachable follower is left alone before the next attempt.
+/// The delay before retrying an unreachable follower.
 const RETRY_UNREACHABLE: Duration = Duration::from_millis(100);
 
 /// The timeout of a replication call, which also detects a dead connection. A follower that needs longer to write
@@ -44,7 +44,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a vote request, which is not repeated.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a client per follower.
+/// Creates a client for each follower.
 #[derive(Clone)]
 pub(super) struct Network {
     peers: peers::Handle,
@@ -55,7 +55,7 @@ pub(super) struct Network {
     superseded: Counter,
 }
 
-/// The way to one follower.
+/// The client for one follower.
 pub(super) struct Client {
     network: Network,
     target: u64,
@@ -119,7 +119,7 @@ impl Client {
             |text: String| Failure::Unreachable(Unreachable::from(AnyError::error(text)));
         let node = node_id(self.target)
             .ok_or_else(|| unreachable(format!("invalid node ID {}", self.target)))?;
-        // A leader that hears nothing must not be heard either, or the others elect nobody.
+        // A leader that receives nothing must stop sending too, or the other members never elect a new leader.
         if self.called.is_some_and(|called| self.network.peers.is_silent_since(node, called)) {
             return Err(unreachable(format!("node {node} has not responded to the last call")));
         }
@@ -212,7 +212,7 @@ pub(super) async fn pre_vote(
     }
 }
 
-/// Answers the messages of the other members.
+/// Serves the Raft messages of the other members.
 pub(super) fn serve(shared: &Arc<Shared>) {
     register(shared, APPEND, |shared, request: AppendEntriesRequest<TypeConfig>| async move {
         let _suspension = shared.election.suspend();
@@ -267,7 +267,7 @@ fn register<Q, A, E, F>(
     });
 }
 
-/// A message as it travels: who sends it, and what.
+/// Encodes a message together with the sender's identity.
 fn seal(uuid: Uuid, message: &impl Serialize) -> Result<Bytes, MessageError> {
     let json = serde_json::to_vec(message).map_err(MessageError::Encode)?;
     let mut bytes = BytesMut::with_capacity(UUID_BYTES + json.len());
@@ -276,7 +276,7 @@ fn seal(uuid: Uuid, message: &impl Serialize) -> Result<Bytes, MessageError> {
     Ok(bytes.freeze())
 }
 
-/// Reads a message of `from`, unless the cluster knows that node as another.
+/// Decodes a message from `from`, unless that node is registered with another identity.
 fn open<T: DeserializeOwned>(
     state: &ClusterState,
     from: NodeId,

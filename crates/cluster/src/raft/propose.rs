@@ -17,10 +17,10 @@ use super::{Shared, node_id};
 const PROPOSE: &str = "raft.propose";
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(25);
-/// How long an answered proposal waits until this node has applied it too.
+/// How long a committed proposal waits for this node to apply it too.
 const LOCAL_WAIT: Duration = Duration::from_secs(1);
 
-/// Why a proposal was not answered with an outcome.
+/// Why a proposal returned no outcome.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     /// No majority agreed in time.
@@ -31,7 +31,7 @@ pub enum ProposeError {
     Timeout {
         /// The limit that applied.
         timeout_ms: u64,
-        /// What the last attempt met.
+        /// Why the last attempt failed.
         reason: String,
     },
     /// A member could not read the command.
@@ -43,7 +43,7 @@ pub enum ProposeError {
     OlderMember {
         /// The member.
         node: NodeId,
-        /// What the command needs.
+        /// The protocol level that the command requires.
         level: Level,
     },
     /// Raft has stopped on this node.
@@ -51,14 +51,14 @@ pub enum ProposeError {
     Stopped(String),
 }
 
-/// What one attempt came to; it travels from the leader to the node that asked.
+/// The result of one attempt, which the leader returns to the proposing node.
 #[derive(Debug, Serialize, Deserialize)]
 enum Attempt {
-    /// It is committed and applied at this index.
+    /// The command is committed and applied at this index.
     Done { outcome: Outcome, index: u64 },
-    /// Another node leads, or none.
+    /// This node is not the leader.
     NotLeader { leader: Option<u64> },
-    /// It failed here, for now.
+    /// The attempt failed on this node, and can be retried.
     Failed { reason: String },
     /// Raft has stopped here.
     Stopped { reason: String },
@@ -88,7 +88,7 @@ pub(super) async fn require_level(shared: &Arc<Shared>, level: Level) -> Result<
     Ok(())
 }
 
-/// Tries until the outcome is known or the time is up.
+/// Retries until the outcome is known or the timeout expires.
 async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, ProposeError> {
     let timeout_ms = shared.config.propose_timeout_ms;
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
@@ -116,7 +116,7 @@ async fn commit(shared: &Arc<Shared>, command: Command) -> Result<Outcome, Propo
                 return Ok(outcome);
             }
             Attempt::NotLeader { leader: Some(other) } if leader != node_id(other) => {
-                // Told where to go: no pause, but only if that is somewhere else.
+                // Follow the leader hint without a pause, but only if it names a different node.
                 hint = node_id(other);
                 reason = format!("redirected to node {other} as the leader");
                 if hint != Some(shared.identity.node) || shared.leads() {
@@ -160,7 +160,7 @@ async fn attempt(shared: &Arc<Shared>, leader: NodeId, request: &Request) -> Att
     }
     let answer = async {
         let body = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-        // The leader answers within its own limit for an attempt; a little is added for the way.
+        // The leader responds within its own attempt timeout; add a margin for the network.
         let limit = attempt_timeout(shared) + Duration::from_millis(shared.config.election_max_ms);
         let call = shared.peers.call_within(leader, PROPOSE, Bytes::from(body), limit);
         let answer = call.await.map_err(|error| error.to_string())?;
@@ -169,7 +169,7 @@ async fn attempt(shared: &Arc<Shared>, leader: NodeId, request: &Request) -> Att
     answer.await.unwrap_or_else(|reason| Attempt::Failed { reason })
 }
 
-/// Writes as the leader, if this node is it.
+/// Writes the request if this node is the leader.
 async fn write(shared: &Arc<Shared>, request: Request) -> Attempt {
     if !shared.leads() {
         let leader = shared.leader().map(|leader| u64::from(leader.get()));
@@ -188,18 +188,18 @@ async fn write(shared: &Arc<Shared>, request: Request) -> Attempt {
     }
 }
 
-/// The proposer's own state shall include what it was just told.
+/// Waits until the proposer's own state includes the committed command.
 async fn await_applied(shared: &Shared, index: u64, deadline: Instant) {
     let mut applied = shared.applied.clone();
     let until = deadline.min(
         Instant::now() + LOCAL_WAIT + Duration::from_millis(shared.timing().commit_delay_ms()),
     );
     let reached = applied.wait_for(|applied| *applied >= Some(index));
-    // This node may be behind or stopping: the outcome is known all the same.
+    // This node may be lagging or stopping, but the outcome is known anyway.
     let _ = timeout_at(until, reached).await;
 }
 
-/// Answers the proposals of the other members, as far as this node leads.
+/// Serves the proposals of the other members while this node is the leader.
 pub(super) fn serve(shared: &Arc<Shared>) {
     let peers = shared.peers.clone();
     let shared = Arc::downgrade(shared);

@@ -13,11 +13,11 @@ use super::Shared;
 use crate::peers;
 
 const SERVICE: &str = "raft.acknowledged";
-/// How long a peer may take to answer; one that leads has no reason to take long.
+/// The timeout for a peer's response. A leader normally responds quickly.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells a member the index of the last entry that it has acknowledged to this leader; nothing when this node does not
-/// lead, or knows another node under that number, which is refused for that.
+/// Returns to a member the index of the last entry that it has acknowledged to this leader. Returns nothing if this
+/// node is not the leader, or if the node ID is registered with another identity, which is refused separately.
 pub(super) fn serve(shared: &Arc<Shared>) {
     let peers = shared.peers.clone();
     let shared = Arc::downgrade(shared);
@@ -41,11 +41,11 @@ pub(super) fn serve(shared: &Arc<Shared>) {
     });
 }
 
-/// Asks the peers before Raft starts. A cluster that starts from cold has nobody who answers: then an election follows,
-/// in which an older log cannot win.
+/// Queries the peers before Raft starts. After a cold start of the cluster no peer responds, but an election follows,
+/// which an outdated log cannot win.
 ///
 /// # Errors
-/// The log ends before what it has acknowledged.
+/// The log ends before the last entry that this node has acknowledged.
 pub(super) async fn check(
     peers: &peers::Handle,
     uuid: Uuid,

@@ -37,7 +37,7 @@ use crate::identity::Identity;
 
 /// The name of the file.
 pub(super) const FILE: &str = "raft.redb";
-/// The file beside the directory that remembers that the log exists.
+/// The file next to the directory that records that the log exists.
 pub(super) const STARTED: &str = "raft.started";
 const LOG: TableDefinition<'static, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta");
@@ -56,7 +56,7 @@ pub(super) mod name {
     pub(in crate::raft) const JOBS: &str = "jobs";
 }
 
-/// Whose log it is.
+/// The node to which the log belongs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner {
     format: u32,
@@ -190,11 +190,11 @@ pub(super) struct StoredState {
     pub(super) write: Duration,
 }
 
-/// So many writes tell how long one takes: their median, since one alone may have met something else.
+/// The number of writes that are timed. Their median is used, because a single write can be an outlier.
 const TIMED_WRITES: usize = 3;
 
 impl Store {
-    /// Opens and verifies the file in `dir`, or makes it when this node has never had one. Blocks.
+    /// Opens and verifies the file in `dir`, or creates it if this node has never had one. Blocks.
     pub(super) fn open(dir: &Path, identity: &Identity) -> Result<(Self, StoredState)> {
         let file = dir.join(FILE);
         let started = dir.parent().unwrap_or(dir).join(STARTED);
@@ -251,7 +251,7 @@ impl Store {
         Ok(())
     }
 
-    /// How long a durable write takes: that of the owner, who stays the same.
+    /// Measures the duration of a durable write by rewriting the unchanged owner record.
     fn time_writes(&self, owner: &Owner) -> Result<Duration> {
         let mut times = [Duration::ZERO; TIMED_WRITES];
         for time in &mut times {
@@ -264,7 +264,7 @@ impl Store {
         Ok(times[TIMED_WRITES / 2])
     }
 
-    /// Writes the owner into a new file; refuses one of somebody else.
+    /// Writes the owner into a new file, and refuses a file that has another owner.
     fn claim(&self, owner: &Owner, started: bool) -> Result<()> {
         let file = &self.inner.file;
         let found: Option<Owner> = self
@@ -294,7 +294,7 @@ impl Store {
         }
     }
 
-    /// Reads everything once: checksums, no holes, and an order that makes sense.
+    /// Reads the whole store, and verifies the checksums, the absence of gaps and the order.
     fn verify(&self) -> Result<StoredState> {
         let vote: Option<Vote<u64>> = self.meta(name::VOTE)?;
         let purged: Option<LogId<u64>> = self.meta(name::PURGED)?;
@@ -314,8 +314,8 @@ impl Store {
             ensure!(found == expected, "entry {expected} is missing (the next is {found})");
             previous = Some(entry.log_id);
         }
-        // Where a kill came between a snapshot and the removal of what it replaces, the log ends earlier: openraft
-        // clears that up.
+        // After a crash between storing a snapshot and purging the entries that it replaces, the log ends before the
+        // snapshot. openraft repairs that.
         let last_index = previous.max(applied.last_applied).map(|last| last.index);
         Ok(StoredState {
             pristine: vote.is_none() && previous.is_none(),
@@ -345,7 +345,7 @@ impl Store {
         last.filter(|(ended, _)| ended.elapsed() < age_max).map_or(Duration::ZERO, |(_, took)| took)
     }
 
-    /// How long the write that is under way has been so.
+    /// How long the current write has been in progress.
     pub(super) fn writing_for(&self) -> Option<Duration> {
         let since = self.inner.writing_since.lock();
         since.map(|since| since.elapsed())
@@ -504,7 +504,7 @@ impl Drop for WriteGuard<'_> {
     }
 }
 
-/// What to say of a damaged file.
+/// The error message for a damaged file.
 pub(super) fn damaged(file: &Path, what: &str) -> String {
     format!(
         "the Raft log {} is damaged: {what}. None of its contents are used. Restore the file from a copy of the same \
@@ -534,7 +534,7 @@ fn open_database(file: &Path) -> Result<Database> {
     }
 }
 
-/// Remembers, durably, that the log exists.
+/// Durably records that the log exists.
 fn remember(started: &Path) -> Result<()> {
     if started.exists() {
         return Ok(());
@@ -578,8 +578,8 @@ pub(super) fn remove(transaction: &WriteTransaction, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Removes the entries up to here, as far as the state has them: what a snapshot is to replace is needed until that is
-/// installed.
+/// Removes the entries up to `through`, but only those that have been applied: the entries that a snapshot replaces are
+/// needed until the snapshot is installed.
 pub(super) fn purge(transaction: &WriteTransaction, through: LogId<u64>) -> Result<()> {
     let applied: AppliedState = get(transaction, name::APPLIED)?.unwrap_or_default();
     let header: Option<decision_store::Header> = get(transaction, name::DECISIONS)?;

@@ -20,7 +20,7 @@ use super::{RaftNode, Shared};
 use crate::runtime::tasks::Shutdown;
 use crate::runtime::tick;
 
-/// Watches over this node's part in Raft.
+/// Monitors this node's Raft role.
 pub struct Task {
     shared: Arc<Shared>,
     /// The interval between a leader's heartbeats.
@@ -63,10 +63,10 @@ impl Task {
         task
     }
 
-    /// Guards until `stop`, then shuts Raft down.
+    /// Monitors Raft until `stop`, then shuts it down.
     ///
     /// # Errors
-    /// Raft has stopped by itself: its file cannot be read or written.
+    /// Raft has stopped because its file cannot be read or written.
     pub async fn run(mut self, stop: Shutdown) -> Result<()> {
         let period = (self.heartbeat / 2).max(Duration::from_millis(1));
         let (mut leading_since, mut leads_others) = (None, false);
@@ -92,14 +92,14 @@ impl Task {
             self.shared.observe_leader();
             self.measure();
         }
-        // It panics only if Raft's own task has: then there is nothing left to stop.
+        // This panics only if Raft's own task has panicked, in which case nothing is left to stop.
         if let Some(raft) = self.stop.0.take() {
             let _ = raft.shutdown().await;
         }
         Ok(())
     }
 
-    /// Silences a leader that must not lead on, or lets it be heard again. Whether this node leads others.
+    /// Suspends or resumes the heartbeats of a leader. Returns whether this node leads other members.
     fn guard(&self, leading_since: &mut Option<Instant>) -> bool {
         let (leads, alone, ack_age) = {
             let metrics = self.shared.raft.metrics();
@@ -116,7 +116,7 @@ impl Task {
         let timing = self.shared.timing();
         let patience = Duration::from_millis(2 * timing.confirmation_ms());
         let stall_ms = self.shared.config.disk_stall_ms.max(6 * timing.write_delay_ms);
-        // Before the first acknowledgement of a term there is no age: count from its beginning.
+        // Before the first acknowledgment in a term, measure from the start of the term.
         let unconfirmed = ack_age.map_or_else(|| since.elapsed(), Duration::from_millis);
         let stalled = self.shared.store.writing_for().unwrap_or_default();
         if !alone && unconfirmed > patience {
@@ -126,7 +126,7 @@ impl Task {
         } else if !alone && self.shared.election.declines.load(Ordering::Relaxed) {
             self.set_silenced(Some("its disk is slower than those of a majority"));
         } else if unconfirmed < patience / 2 {
-            // A majority is back, or the disk is, before anybody else was elected: lead on.
+            // The majority or the disk has recovered before another leader was elected, so continue as leader.
             self.set_silenced(None);
         }
         !alone
@@ -135,11 +135,11 @@ impl Task {
     /// Sends a heartbeat if one is due.
     async fn be_heard(&self, heard: &mut Instant) {
         let leads = self.shared.raft.metrics().borrow().state == ServerState::Leader;
-        // The loop turns twice in a heartbeat, and never quite on time.
+        // The loop runs twice per heartbeat interval, with some jitter.
         let due = heard.elapsed() > self.heartbeat * 3 / 4;
         if due && leads && !self.shared.silenced.load(Ordering::Relaxed) {
             *heard = Instant::now();
-            // An error says that Raft has stopped, which the next turn of the loop finds.
+            // An error means that Raft has stopped, which the next iteration detects.
             let _ = self.shared.raft.trigger().heartbeat().await;
         }
     }
@@ -188,7 +188,7 @@ impl Task {
     }
 }
 
-/// Ends Raft with the task, also when the task is dropped in the middle.
+/// Stops Raft when the task ends, even if the task is dropped.
 struct StopOnDrop(Option<RaftNode>);
 
 impl Drop for StopOnDrop {

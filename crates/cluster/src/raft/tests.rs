@@ -52,7 +52,7 @@ async fn start_with(cluster: &TestCluster, number: u16, config: Config) -> Node 
     for _ in 0..100 {
         match attempt(cluster, number, config.clone()).await {
             Ok(node) => return node,
-            // The tasks of the node that was here before may still be ending.
+            // The tasks of the previous instance may still be stopping.
             Err(error) if format!("{error:#}").contains("is in use") => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -99,13 +99,13 @@ fn primary(number: u16, expected: u64) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_agree_and_survive_their_leader() {
+async fn three_nodes_reach_consensus_and_tolerate_the_loss_of_the_leader() {
     let cluster = TestCluster::new(3);
     let mut nodes =
         vec![start(&cluster, 1).await, start(&cluster, 2).await, start(&cluster, 3).await];
     let first_leader = leader(&nodes.iter().collect::<Vec<_>>()).await;
     for (number, node) in (1..).zip(&nodes) {
-        // Two of the three are followers: their proposals travel, and their own state includes them at once.
+        // The two followers forward their proposals, and their own state includes the result immediately.
         let outcome = node.raft.propose(register(&cluster, number)).await.unwrap();
         assert_eq!(outcome, Outcome::Applied);
         assert!(node.raft.state().active(node.peers_node()).is_some());
@@ -136,7 +136,7 @@ async fn three_nodes_agree_and_survive_their_leader() {
     assert_eq!(back.raft.state().epoch, Epoch(2));
     assert!(counted(&back.registry, "synapsedb_raft_write_seconds_count") > 0);
 
-    // All of them stop and start: nothing is lost.
+    // Restart all nodes: nothing is lost.
     nodes.push(back);
     let expected = nodes[0].raft.state();
     for node in nodes {
@@ -155,7 +155,7 @@ impl Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_without_a_majority_falls_silent_until_it_is_back() {
+async fn a_leader_stops_acting_as_leader_until_quorum_is_restored() {
     let cluster = TestCluster::new(3);
     let nodes = [start(&cluster, 1).await, start(&cluster, 2).await, start(&cluster, 3).await];
     let leader_before = leader(&nodes.iter().collect::<Vec<_>>()).await;
@@ -188,7 +188,7 @@ async fn a_leader_without_a_majority_falls_silent_until_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
+async fn a_follower_receives_a_snapshot_after_a_long_outage() {
     let cluster = TestCluster::new(3);
     let config =
         |number| Config { snapshot_entries: 20, keep_entries: 0, ..config(&cluster, number) };
@@ -216,7 +216,7 @@ async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_log_or_its_identity_stays_out() {
+async fn a_node_that_lost_its_log_or_its_identity_cannot_rejoin() {
     let mut cluster = TestCluster::new(3);
     let (first, second) = (start(&cluster, 1).await, start(&cluster, 2).await);
     let third = start(&cluster, 3).await;
@@ -240,7 +240,7 @@ async fn a_node_that_lost_its_log_or_its_identity_stays_out() {
     let text = refusal(&cluster, 3).await;
     assert!(text.contains("belongs to node 1") && text.contains("this is node 3"), "{text}");
 
-    // Wiped altogether and made anew under its old number: the others do not speak with it.
+    // The node is wiped and re-created with its old ID: the other nodes reject it.
     std::fs::remove_dir_all(cluster.directory("node-3")).unwrap();
     cluster.identities[2].uuid = Uuid::new_v4();
     let imposter = start(&cluster, 3).await;
@@ -250,7 +250,7 @@ async fn a_node_that_lost_its_log_or_its_identity_stays_out() {
         matches!(outcome, Outcome::Refused(Refusal::OtherIdentity { .. })),
         "it is told so: {outcome:?}"
     );
-    // Nor does it count for a majority: with one of the two real ones gone, the other falls silent.
+    // Nor does it count toward a majority: when one valid node stops, the other stops acting as leader.
     second.stop().await;
     eventually("no majority with an imposter", || {
         let status = first.raft.status();
@@ -281,13 +281,13 @@ async fn refusal(cluster: &TestCluster, number: u16) -> String {
     panic!("the file of node {number} stays in use");
 }
 
-/// Set for the process that is to meet a full disk.
+/// Set in the child process that simulates a full disk.
 const FULL_DISK: &str = "SYNAPSEDB_TEST_FULL_DISK";
 
-/// The limit on the size of files stands for a full disk. It is the process's own, so this runs in a fresh one.
+/// A file size limit simulates a full disk. The limit applies to the whole process, so the test runs in a child.
 #[test]
-fn a_full_disk_stops_raft_and_loses_nothing_that_was_answered() {
-    // Beyond the limit comes a signal that would end the process: ignored, the write fails instead.
+fn a_full_disk_stops_raft_without_losing_acknowledged_commands() {
+    // Exceeding the limit raises a fatal signal. If the signal is ignored, the write fails instead.
     let script = "trap '' XFSZ; exec \"$0\" --ignored --exact raft::tests::with_a_full_disk";
     let this = std::env::current_exe().unwrap();
     let output = std::process::Command::new("bash")
@@ -301,11 +301,11 @@ fn a_full_disk_stops_raft_and_loses_nothing_that_was_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "run by a_full_disk_stops_raft_and_loses_nothing_that_was_answered"]
+#[ignore = "run by a_full_disk_stops_raft_without_losing_acknowledged_commands"]
 async fn with_a_full_disk() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     if std::env::var_os(FULL_DISK).is_none() {
-        // The limit is for all tests of this process: it needs one of its own.
+        // The limit would affect all tests of this process, so this test needs a separate process.
         return;
     }
     let cluster = TestCluster::new(1);
@@ -354,7 +354,7 @@ fn identity() -> Identity {
     }
 }
 
-/// Everything that a file holds, or why it was refused.
+/// The complete contents of a file, or the reason why it was refused.
 fn content(dir: &Path, identity: &Identity) -> std::result::Result<String, String> {
     let opened = std::panic::catch_unwind(|| store::Store::open(dir, identity));
     let (store, loaded) = match opened {
@@ -369,7 +369,7 @@ fn content(dir: &Path, identity: &Identity) -> std::result::Result<String, Strin
     })
 }
 
-/// A file with votes, entries and a state, as a crash leaves it or as a clean stop does.
+/// A file with votes, entries and a state, as left by a crash or a clean shutdown.
 fn filled(dir: &Path, identity: &Identity, crash: bool) -> Vec<u8> {
     use openraft::storage::RaftStateMachine as _;
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -410,9 +410,9 @@ fn filled(dir: &Path, identity: &Identity, crash: bool) -> Vec<u8> {
     std::fs::read(dir.join(store::FILE)).unwrap()
 }
 
-/// Flips bytes all over the file: it is refused, or what changed was not in use; never is anything else read.
+/// Flips bytes throughout the file. Either the file is refused or the byte was unused; wrong data is never read.
 #[test]
-fn a_flipped_byte_is_found_or_harmless() {
+fn a_corrupted_byte_in_the_store_is_detected_or_harmless() {
     for crash in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let (dir, identity) = (root.path().join("origin").join("raft"), identity());
@@ -478,9 +478,9 @@ async fn a_follower_without_a_majority_keeps_its_term_and_reports_no_leader() {
     leader(&[&follower, &start(&cluster, 3).await]).await;
 }
 
-/// A kill may come between any two writes of a snapshot that is installed: the node starts, and has lost nothing.
+/// After a crash between any two writes of a snapshot installation, the node starts and has lost nothing.
 #[test]
-fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
+fn a_crash_during_snapshot_installation_is_not_reported_as_corruption() {
     use openraft::storage::RaftLogStorage as _;
     let id = |index| openraft::LogId::new(openraft::CommittedLeaderId::new(1, 1), index);
     let entry =
@@ -505,7 +505,7 @@ fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
             })
             .await
             .unwrap();
-        // What the snapshot is to replace goes first.
+        // The entries that the snapshot replaces are purged first.
         log::Log::new(store.clone(), watch::channel(Arc::default()).1).purge(id(9)).await.unwrap();
     });
     drop(store);
@@ -514,7 +514,7 @@ fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
     runtime.block_on(async {
         let left: Vec<_> = store.entries(..).await.unwrap();
         assert_eq!(left.first().map(|entry| entry.log_id.index), Some(3));
-        // The state comes first.
+        // The state is written first.
         let state = applied(9);
         let put = move |transaction: &redb::WriteTransaction| {
             store::put(transaction, store::name::APPLIED, &state)
@@ -525,7 +525,7 @@ fn a_kill_while_a_snapshot_is_installed_is_no_damage() {
     assert_eq!(open().1.last_index, Some(9));
 }
 
-/// A leader that is lost between the two steps of a change of the voters leaves both sets of them in force.
+/// If the leader is lost between the two steps of a membership change, both voter sets remain in effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_change_of_the_voters_is_finished() {
     let cluster = TestCluster::new(3);
@@ -534,11 +534,11 @@ async fn an_interrupted_change_of_the_voters_is_finished() {
     for node in nodes {
         node.stop().await;
     }
-    // As it is written by then.
+    // Append the joint configuration that the first step writes.
     for number in 1..=3 {
         let config = config(&cluster, number);
         let identity = cluster.identity(number);
-        // The tasks of the node may still be ending.
+        // The tasks of the node may still be stopping.
         let opened = || store::Store::open(&config.dir, &identity).ok();
         let (store, loaded) = eventually("its file is free", opened).await;
         let last = store.last_entry().await.unwrap().unwrap().log_id;

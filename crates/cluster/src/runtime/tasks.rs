@@ -11,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::wait::Wait;
 
-/// Told to every component: when it is cancelled, the component finishes what it must and returns.
+/// Passed to every component. When it is cancelled, the component finishes essential work and returns.
 pub type Shutdown = CancellationToken;
 
-/// A loop that has not begun yet.
+/// A task that has not started yet.
 pub type BoxedTask =
     Box<dyn FnOnce(Shutdown) -> Pin<Box<dyn Future<Output = Result<()>> + Send>> + Send>;
 
@@ -25,7 +25,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// No component yet; all that are spawned stop when `shutdown` is cancelled.
+    /// Creates an empty set. Components that are spawned stop when `shutdown` is cancelled.
     pub fn new(shutdown: Shutdown) -> Self {
         Self { set: JoinSet::new(), shutdown }
     }
@@ -40,10 +40,10 @@ impl Tasks {
         self.set.spawn(async move { (name, task.await) });
     }
 
-    /// Waits until shutdown is asked for or a component ends, stops the rest, and waits at most `grace` for them.
+    /// Waits until shutdown is requested or a component exits, stops the rest, and waits at most `grace` for them.
     ///
     /// # Errors
-    /// The error of the first component that ended by itself: a component never does that when all is well.
+    /// The error of the first component that exited unexpectedly, which never happens in normal operation.
     pub async fn run(self, grace: Duration) -> Result<()> {
         self.run_observing(grace, Work::default).await
     }
@@ -58,7 +58,7 @@ impl Tasks {
         observe: impl FnMut() -> Work,
     ) -> Result<()> {
         let first = tokio::select! {
-            // Asked first: components that end because they were told to have not failed.
+            // Check for shutdown first: components that exit on request have not failed.
             biased;
             () = self.shutdown.cancelled() => Ok(()),
             Some(ended) = self.set.join_next() => Err(match ended {

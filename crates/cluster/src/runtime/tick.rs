@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// The moments are so far apart.
+/// The interval between shared wake-up times.
 const STEP: Duration = Duration::from_millis(50);
 
 /// The clock of leases, in milliseconds. It is never set, and keeps running while the machine is suspended.
@@ -15,12 +15,12 @@ pub fn lease_clock_ms() -> u64 {
     now.tv_sec.unsigned_abs() * 1_000 + now.tv_nsec.unsigned_abs() / 1_000_000
 }
 
-/// Waits for about `pause`: until the shared moment that is nearest, and exactly if it is shorter than a step.
+/// Sleeps for about `pause`, until the nearest shared wake-up time. A pause shorter than a step is exact.
 pub fn rest(pause: Duration) -> Sleep {
     sleep_until(after(Instant::now(), pause))
 }
 
-/// The shared moment nearest to `pause` after `now`; exactly then if `pause` is shorter than a step.
+/// The shared wake-up time nearest to `now + pause`, or exactly that time if `pause` is shorter than a step.
 pub fn after(now: Instant, pause: Duration) -> Instant {
     let due = now + pause;
     if pause < STEP {
@@ -33,7 +33,7 @@ pub fn after(now: Instant, pause: Duration) -> Instant {
     if over < STEP / 2 { due - over } else { due + (STEP - over) }
 }
 
-/// Several agents of one machine must not all wake at once.
+/// Agents on the same host must not all wake up simultaneously.
 fn phase() -> Duration {
     Duration::from_millis(u64::from(std::process::id()) * 17 % STEP.as_millis() as u64)
 }
@@ -43,14 +43,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loops_of_any_phase_meet_and_keep_their_pace() {
+    fn periodic_loops_align_their_wakeups_and_keep_their_average_period() {
         let now = Instant::now();
         let ms = Duration::from_millis;
         let mut ends = Vec::new();
         for phase in 0..50 {
             let mut at = now + ms(phase);
             for _ in 0..10 {
-                // The work of each turn takes its time too.
+                // Each iteration also takes time.
                 at = after(at + ms(2), ms(250));
             }
             let took = at - (now + ms(phase));
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_pause_is_exact_and_none_is_over_at_once() {
+    fn a_short_pause_is_exact_and_an_aligned_pause_never_ends_immediately() {
         let now = Instant::now();
         assert_eq!(after(now, Duration::from_millis(7)), now + Duration::from_millis(7));
         assert!(after(now, STEP) > now + STEP / 3);

@@ -18,22 +18,22 @@ use tokio::io::AsyncReadExt as _;
 use crate::os::process::Process;
 use crate::runtime::tick;
 
-/// In a node's directory: the process id of an agent that is stopped only to be exchanged.
+/// The file in a node's directory with the PID of an agent that is stopped only to be replaced.
 pub const EXCHANGED: &str = "agent.exchanged";
 const MADE_WAY: u8 = b'!';
 /// The value of [`WATCHED`] under a supervisor that understands [`MADE_WAY`]. An older one waits for the process.
 const WITH_SUCCESSION: &str = "2";
-/// Set for an agent that is watched.
+/// Set for an agent that a supervisor monitors.
 const WATCHED: &str = "SYNAPSEDB_WATCHED";
-/// The time between two signs of life, and between two looks for one.
+/// The interval at which heartbeats are sent and checked.
 const PULSE: Duration = Duration::from_millis(200);
-/// After so many looks in vain an agent is frozen. They are counted and not timed: a machine that has stood still as a
-/// whole has no frozen agent.
+/// An agent is considered frozen after this many checks without a heartbeat. Checks are counted, not timed, so that a
+/// pause of the whole host is not mistaken for a frozen agent.
 const MISSED_MAX: u32 = 50;
-/// The same for one that the kernel shows as stopped, which is not merely busy.
+/// The same limit for an agent that the kernel reports as stopped, and that is therefore not merely busy.
 const MISSED_STOPPED_MAX: u32 = 3;
 
-/// The supervisor's end.
+/// The supervisor's end of the socket.
 pub struct Watchdog(tokio::net::UnixStream);
 
 /// Why a running process no longer serves as the node's agent.
@@ -45,10 +45,10 @@ pub enum AgentEvent {
 }
 
 impl Watchdog {
-    /// For the agent that this command starts.
+    /// Creates the watchdog for the agent that this command starts.
     ///
     /// # Errors
-    /// There is no socket to be had.
+    /// The socket cannot be created.
     pub fn over(agent: &mut Command) -> std::io::Result<Self> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -67,7 +67,7 @@ impl Watchdog {
                     return AgentEvent::HandingOver;
                 }
                 Ok(Ok(1..)) => Some(0),
-                // It has ended.
+                // The agent has exited.
                 Ok(Ok(0) | Err(_)) => std::future::pending().await,
                 Err(_) => missed.map(|missed| missed + 1),
             };
@@ -76,19 +76,19 @@ impl Watchdog {
     }
 }
 
-/// Whether this agent, which is told to stop, is followed by another at once.
+/// Whether this agent, which has been asked to stop, is replaced by another agent immediately.
 pub fn is_exchanged(node_dir: &Path) -> bool {
     std::env::var(WATCHED).is_ok_and(|how| how == WITH_SUCCESSION)
         && std::fs::read_to_string(node_dir.join(EXCHANGED))
             .is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
 }
 
-/// Has the supervisor start the next agent. One that has only adopted this agent finds its place free.
+/// Asks the supervisor to start the next agent. A supervisor that only adopted this agent detects the vacancy itself.
 pub fn make_way() {
     let _ = send(std::io::stdin(), &[MADE_WAY], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }
 
-/// The agent's end: sends signs of life for as long as its runtime works.
+/// The agent's side: sends heartbeats as long as its runtime is responsive.
 pub async fn pulse() {
     if std::env::var_os(WATCHED).is_none() {
         return;

@@ -14,9 +14,9 @@ use uuid::Uuid;
 use super::certificate::{Certificate, ORGANIZATION};
 use crate::os::files::{make_dir, write_atomic};
 
-/// The authority's certificate, in its own directory and in every node's.
+/// The CA certificate, in the CA directory and in every node's directory.
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// The authority's private key; it stays in the authority's directory.
+/// The CA's private key, which stays in the CA directory.
 pub const CA_KEY: &str = "ca.key";
 /// The key of the gossip datagrams, the same for every node.
 pub const GOSSIP_KEY: &str = "gossip.key";
@@ -27,9 +27,9 @@ pub const NODE_KEY: &str = "node.key";
 /// The validity of the certificate that a node receives when it is created, and in a rotation.
 pub const CERTIFICATE_DAYS: u32 = 3650;
 
-/// How long the authority's certificate is valid.
+/// The validity of the CA certificate.
 const CA_VALID_DAYS: i64 = 3650;
-/// Certificates are valid from this long before they are made, so that a clock that is a little behind takes them.
+/// Certificates are backdated by this much, so that a host whose clock is slightly behind accepts them.
 const BACKDATE: Duration = Duration::HOUR;
 
 /// A CA certificate with its private key.
@@ -123,10 +123,10 @@ impl Authority {
     }
 }
 
-/// Makes the authority of a cluster in `directory`: its certificate, its key and the key of the gossip datagrams.
+/// Creates a cluster's CA in `directory`: its certificate, its key and the gossip key.
 ///
 /// # Errors
-/// The directory already holds an authority (nothing is changed), or a file cannot be written.
+/// The directory already contains a CA (nothing is changed), or a file cannot be written.
 pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Result<()> {
     let key_file = directory.join(CA_KEY);
     ensure!(
@@ -139,16 +139,16 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
     let Authority { certificate, key } = Authority::generate(cluster_name, cluster_id)?;
     write_atomic(&directory.join(GOSSIP_KEY), super::cipher::generate_key()?.as_bytes(), PRIVATE)?;
     write_atomic(&directory.join(CA_CERTIFICATE), certificate.pem().as_bytes(), PUBLIC)?;
-    // The key comes last: its presence says that the authority is complete.
+    // Write the key last: its presence indicates that the CA is complete.
     write_atomic(&key_file, key.serialize_pem().as_bytes(), PRIVATE)
 }
 
-/// Signs a certificate for `node` and writes it with its key, the authority's certificate and the gossip key into
-/// `directory`; what was there is replaced. `hosts` are the further names and addresses by which SQL clients reach
-/// the node; `localhost`, `127.0.0.1` and `::1` are always among them.
+/// Signs a certificate for `node` and writes it with its key, the CA certificate and the gossip key into `directory`,
+/// replacing existing files. `hosts` are additional names and addresses by which SQL clients reach the node;
+/// `localhost`, `127.0.0.1` and `::1` are always included.
 ///
 /// # Errors
-/// The authority cannot be read, a host is neither a name nor an address, or a file cannot be written.
+/// The CA cannot be read, a host is neither a name nor an address, or a file cannot be written.
 pub fn issue(
     ca_directory: &Path,
     directory: &Path,
@@ -160,12 +160,12 @@ pub fn issue(
     issue_for(ca_directory, directory, cluster_id, node, hosts, Validity::days(valid_days))
 }
 
-/// From when until when a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug)]
 pub struct Validity {
-    /// The first instant.
+    /// The start of the period.
     pub not_before: OffsetDateTime,
-    /// The last instant.
+    /// The end of the period.
     pub not_after: OffsetDateTime,
 }
 
@@ -194,7 +194,7 @@ pub fn issue_for(
     let (key, certificate) =
         Authority::read(ca_directory)?.issue(cluster_id, node, hosts, validity)?;
     make_dir(directory, 0o700)?;
-    // While the authority is exchanged, a node trusts two, and all go on with one key for gossip.
+    // During a CA rotation, a node trusts two CAs, and all nodes keep using the same gossip key.
     let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
     let is_trusted = ca_certificate.lines().all(|line| trusted.contains(line));
     if !is_trusted || !directory.join(GOSSIP_KEY).exists() {
@@ -248,5 +248,5 @@ pub(super) fn node_parameters(names: Vec<String>) -> Result<CertificateParams> {
 
 /// The mode of a file that only the agent may read.
 pub(super) const PRIVATE: u32 = 0o600;
-/// The mode of a file that everybody may read.
+/// The mode of a world-readable file.
 pub(super) const PUBLIC: u32 = 0o644;

@@ -23,16 +23,16 @@ const VERSION: u8 = 1;
 const TAG_BYTES: usize = 16;
 const STAMP_BYTES: usize = 8;
 const HEADER_BYTES: usize = 1 + 2 + NONCE_LEN;
-/// How many bytes a datagram is longer than its payload.
+/// The number of bytes that a datagram adds to its payload.
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + STAMP_BYTES + TAG_BYTES;
 
-/// Why a datagram was dropped; its label counts it.
+/// Why a datagram was dropped. Drops are counted by label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum DatagramError {
-    /// Shorter than its own header, or of a version that is not spoken here.
+    /// The datagram is shorter than its header, or has an unsupported version.
     #[error("invalid datagram format")]
     Malformed,
-    /// The seal does not fit: another key, another cluster, or a changed bit.
+    /// Authentication failed: the key or the cluster differs, or the datagram was modified.
     #[error(
         "could not authenticate the datagram: it is from an unknown sender, from another cluster, or damaged"
     )]
@@ -58,17 +58,17 @@ impl DatagramError {
 /// A decrypted and authenticated datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
-    /// The node that sealed it.
+    /// The node that encrypted the datagram.
     pub sender: NodeId,
-    /// When it was sealed, by the sender's clock, in microseconds since 1970.
+    /// The time of encryption by the sender's clock, in microseconds since 1970.
     pub sent_unix_us: i64,
-    /// Its random number, by which a repetition is known.
+    /// The random nonce, which identifies a replayed datagram.
     pub nonce: [u8; NONCE_LEN],
-    /// What it says.
+    /// The decrypted payload.
     pub payload: Vec<u8>,
 }
 
-/// Seals and opens datagrams with the cluster's key.
+/// Encrypts and decrypts datagrams with the cluster's key.
 #[derive(Clone)]
 pub struct GossipCipher {
     cluster_id: Uuid,
@@ -83,7 +83,7 @@ impl GossipCipher {
         Self { cluster_id, key: Arc::new(LessSafeKey::new(unbound)), random: SystemRandom::new() }
     }
 
-    /// Seals `payload` as `sender`, stamped with `now_unix_us`.
+    /// Encrypts `payload` as `sender`, with the timestamp `now_unix_us`.
     ///
     /// # Errors
     /// The system's source of randomness failed.
@@ -106,10 +106,10 @@ impl GossipCipher {
         Ok(datagram)
     }
 
-    /// Opens a datagram that was sealed at most `age_max_us` before or after `now_unix_us`.
+    /// Decrypts a datagram whose timestamp is within `age_max_us` of `now_unix_us`.
     ///
     /// # Errors
-    /// [`DatagramError`]: it is to be dropped and counted.
+    /// [`DatagramError`]: the caller must drop and count the datagram.
     pub fn open(
         &self,
         datagram: &[u8],

@@ -19,37 +19,37 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{ALPN, authorities, provider, read_certificates, read_file, read_key};
 
-/// The files of what clients are shown, and of whom of them is believed.
+/// The files of the certificate that clients are presented, and of the CAs that client certificates must chain to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// The certificate, and what it was signed with (PEM).
+    /// The certificate and its chain (PEM).
     pub certificate: PathBuf,
     /// Its key (PEM).
     pub key: PathBuf,
-    /// The authorities of clients' certificates (PEM); `None` if they are not asked for one.
+    /// The CAs of client certificates (PEM); `None` if no client certificate is requested.
     pub authority: Option<PathBuf>,
-    /// The certificates that these authorities have revoked (PEM).
+    /// The certificate revocation lists of these CAs (PEM).
     pub revoked: Option<PathBuf>,
 }
 
 /// The certificate for SQL clients and the TLS configuration, as loaded from [`Files`].
 pub struct LoadedCertificate {
-    /// Does the handshakes.
+    /// Performs the handshakes.
     pub acceptor: TlsAcceptor,
-    /// The hash of the certificate that clients are shown (RFC 5929): they may bind their password's proof to it.
+    /// The hash of the server certificate (RFC 5929), which clients can use for channel binding.
     pub end_point: Option<Vec<u8>>,
     /// When the certificate expires.
     pub expires_at: SystemTime,
 }
 
-/// How a file was when it was looked at: when it was written, how long it is, and which it is.
+/// The modification time, size and inode number of a file.
 pub type Stamp = Option<(SystemTime, u64, u64)>;
 
 impl Files {
-    /// Reads them all.
+    /// Loads all files.
     ///
     /// # Errors
-    /// One cannot be read or used, the certificate is out of its time, or the key is another's; names the file.
+    /// A file is unusable, the certificate is outside its validity period, or the key does not match. Names the file.
     pub fn load(&self) -> Result<LoadedCertificate> {
         self.read(|problem| Err(anyhow::Error::msg(problem)))
     }
@@ -89,7 +89,7 @@ impl Files {
         Ok(LoadedCertificate { acceptor, end_point, expires_at })
     }
 
-    /// How the files are now.
+    /// The current stamps of the files.
     pub fn stamps(&self) -> Vec<Stamp> {
         use std::os::unix::fs::MetadataExt as _;
         let stamp = |file: &PathBuf| {
@@ -101,7 +101,7 @@ impl Files {
     }
 }
 
-/// The lists of revoked certificates (PEM) in `file`.
+/// The certificate revocation lists (PEM) in `file`.
 fn revocations(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> {
     let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&read_file(file)?)
         .collect::<Result<_, _>>()
@@ -110,13 +110,13 @@ fn revocations(file: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>
     Ok(lists)
 }
 
-/// TLS 1.2 or 1.3. With `authority`, a file of certificates (PEM), clients are asked for a certificate: one that is
-/// shown must be signed by it and be valid now, else the handshake fails; none may be shown, too.
-/// With `revoked`, a file of lists (PEM), none of its chain may be on the list of whoever signed it; one whose signer
-/// has no list there is refused.
+/// An acceptor for TLS 1.2 or 1.3. With `authority`, a CA file (PEM), an optional client certificate is requested; the
+/// handshake fails if one is presented that is not signed by such a CA or not currently valid. With `revoked`, a CRL
+/// file (PEM), no certificate of the chain may be on its issuer's CRL, and a certificate whose issuer has no CRL in the
+/// file is refused.
 ///
 /// # Errors
-/// The key is of another certificate, or the file of the authority cannot be used; names it.
+/// The key does not match the certificate, or the CA file is unusable. The error names the file.
 pub fn acceptor(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -138,7 +138,7 @@ pub fn acceptor(
                     .build()
                     .with_context(|| format!("could not use {}", file.display()))?;
             let verifier: Arc<dyn ClientCertVerifier> = match revoked {
-                // Those of version 1 are in no list that is looked at: none is believed.
+                // X.509 version 1 certificates are not checked against CRLs, so none is accepted.
                 Some(_) => strict,
                 None => {
                     let signatures = Signatures::new(&provider());
@@ -157,7 +157,7 @@ pub fn acceptor(
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// The certificate that clients are shown, of whatever version it is.
+/// Configures the certificate that is presented to clients, regardless of its X.509 version.
 fn with_certificate(
     builder: ConfigBuilder<ServerConfig, WantsServerCert>,
     chain: Vec<CertificateDer<'static>>,

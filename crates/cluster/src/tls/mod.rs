@@ -42,14 +42,14 @@ pub use renewal::{add_host, renew_and_load, renewal};
 pub use rotation::complete_phase;
 pub use synapsedb_pg::tls::ALPN;
 
-/// A certificate that expires sooner than this is complained about when it is loaded.
+/// Loading a certificate that expires within this time logs a warning.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// Where the certificate, the keys and the authority's certificate are.
+/// The paths of the certificate, the keys and the CA certificate.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The certificate of the cluster's authority (PEM).
+    /// The certificate of the cluster CA (PEM).
     pub ca: PathBuf,
     /// This node's certificate (PEM).
     pub certificate: PathBuf,
@@ -129,11 +129,11 @@ impl std::fmt::Debug for Handle {
     }
 }
 
-/// Reads and checks the certificate, the keys and the authority of `config` for the node `identity`.
+/// Reads and checks the certificate, the keys and the CA certificate of `config` for the node `identity`.
 ///
 /// # Errors
-/// A file that cannot be read or understood; a certificate of another node, of another cluster, of another authority,
-/// expired, not yet valid, or without its key. The text names the file and says what to do.
+/// A file is unreadable or invalid, or the certificate belongs to another node, cluster or CA, has expired, is not yet
+/// valid, or does not match the key. The error names the file and includes a hint.
 pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
     let state = read(config, identity)?;
     if !state.permits_client_auth {
@@ -171,7 +171,7 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
         .with_client_cert_verifier(only_members)
         .with_single_cert(chain.clone(), key.clone_key())
         .with_context(key_error)?;
-    // A resumed session would let a certificate outlive its expiry; connections live long, so nothing is lost.
+    // A resumed session would let a certificate outlive its expiry; long-lived connections do not need it.
     mutual.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     mutual.send_tls13_tickets = 0;
     let mut http = ServerConfig::builder_with_provider(provider())
@@ -205,12 +205,12 @@ fn lacks_client_auth(certificate: &Path) -> String {
 }
 
 impl Handle {
-    /// For connections from other agents: TLS 1.3, both sides show a certificate of this cluster's authority.
+    /// For connections from other agents: TLS 1.3 with mutual authentication by certificates of the cluster CA.
     pub fn acceptor(&self) -> TlsAcceptor {
         self.current.load().acceptor.clone()
     }
 
-    /// For connections to other agents: TLS 1.3, both sides show a certificate of this cluster's authority.
+    /// For connections to other agents: TLS 1.3 with mutual authentication by certificates of the cluster CA.
     pub fn connector(&self) -> TlsConnector {
         self.current.load().connector.clone()
     }
@@ -225,7 +225,7 @@ impl Handle {
         self.source.config.required
     }
 
-    /// What SQL clients are shown, and whom of them is believed.
+    /// The TLS files for SQL clients: the server certificate and the trusted client CAs.
     pub fn client_files(&self, authority: Option<&Path>, revoked: Option<&Path>) -> clients::Files {
         let Config { certificate, key, .. } = self.source.config.clone();
         let (authority, revoked) = (authority.map(Path::to_owned), revoked.map(Path::to_owned));
@@ -253,17 +253,17 @@ impl Handle {
         Ok(())
     }
 
-    /// The name that the certificate of `node` must carry: what a dialler expects to find.
+    /// The name that a connecting agent expects in the certificate of `node`.
     pub fn server_name(&self, node: NodeId) -> ServerName<'static> {
         let name = certificate_name(self.cluster_id, node);
         // The name is made of digits, hyphens and letters below 64 characters per label: always a DNS name.
         ServerName::try_from(name).expect("a DNS name")
     }
 
-    /// Which node is at the other end, by its certificate.
+    /// The peer's node ID, according to its certificate.
     ///
     /// # Errors
-    /// No certificate, one that names no node, or one of another cluster.
+    /// The certificate is missing, names no node, or belongs to another cluster.
     pub fn peer_node(&self, stream: &TlsStream<TcpStream>) -> Result<NodeId, Refusal> {
         let (_, session) = stream.get_ref();
         let leaf = session.peer_certificates().and_then(<[_]>::first);
@@ -280,7 +280,7 @@ impl Handle {
         self.current.load().expires_at
     }
 
-    /// Seals and opens this cluster's datagrams.
+    /// The cipher for this cluster's datagrams.
     pub fn gossip_cipher(&self) -> GossipCipher {
         self.cipher.clone()
     }
@@ -291,12 +291,12 @@ pub fn http_scheme(required: bool) -> &'static str {
     if required { "https" } else { "http" }
 }
 
-/// The DNS name by which a certificate says which node of which cluster it belongs to.
+/// The DNS name that identifies the node and the cluster in a certificate.
 pub fn certificate_name(cluster_id: Uuid, node: NodeId) -> String {
     format!("node-{node}.{cluster_id}.synapsedb")
 }
 
-/// What a certificate says of its holder.
+/// The identity that a certificate asserts.
 struct CertificateIdentity {
     cluster_id: Uuid,
     node: NodeId,
@@ -381,10 +381,10 @@ fn check_own_certificate(
     Ok(expires_at)
 }
 
-/// The authorities whose certificates (PEM) are in `file`.
+/// The CA certificates (PEM) in `file`.
 ///
 /// # Errors
-/// The file cannot be read, or holds no certificate of an authority; names it.
+/// The file cannot be read or contains no CA certificate. The error names the file.
 pub fn authorities(file: &Path) -> Result<Arc<RootCertStore>> {
     trust(file, read_certificates(file)?)
 }

@@ -8,19 +8,19 @@ use rustls::CertificateError;
 /// Why a connection between agents was refused; its text is the label of the metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Refusal {
-    /// The certificate was signed by another authority.
+    /// The certificate was signed by another CA.
     UnknownCa,
     /// The certificate has expired.
     Expired,
     /// The certificate is not valid yet.
     NotYetValid,
-    /// No certificate was shown.
+    /// No certificate was presented.
     NoCertificate,
     /// A certificate that names no node or that is malformed.
     BadCertificate,
-    /// The certificate or the greeting is of another cluster.
+    /// The certificate or the greeting belongs to another cluster.
     OtherCluster,
-    /// The certificate is not of the node that was expected or that is claimed.
+    /// The certificate does not belong to the expected or claimed node.
     WrongNode,
     /// A node that is not in this agent's list of members.
     UnknownNode,
@@ -32,9 +32,9 @@ pub enum Refusal {
     UnknownService,
     /// The handshake or the greeting took too long.
     Timeout,
-    /// Too many connections or handshakes at once.
+    /// Too many concurrent connections or handshakes.
     TooMany,
-    /// The bytes are not TLS, or not the TLS that agents speak.
+    /// The data is not TLS, or not a kind of TLS that agents support.
     NotTls,
     /// The other side refused or closed the connection during the handshake.
     ByPeer,
@@ -62,7 +62,7 @@ impl Refusal {
         }
     }
 
-    /// What kind of refusal a TLS error is.
+    /// Classifies a TLS error.
     pub fn of_tls(error: &rustls::Error) -> Self {
         match error {
             rustls::Error::InvalidCertificate(certificate) => match certificate {
@@ -85,7 +85,7 @@ impl Refusal {
         }
     }
 
-    /// What kind of refusal an error of a TLS stream is.
+    /// Classifies an I/O error of a TLS stream.
     pub fn of_io(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match (inner, error.kind()) {
@@ -95,7 +95,7 @@ impl Refusal {
         }
     }
 
-    /// A certificate that is good but not for the expected name: of another node, or of another cluster.
+    /// Classifies a valid certificate with an unexpected name: it belongs to another node or another cluster.
     fn of_name(expected: &str, presented: &[String]) -> Self {
         let cluster = expected.split_once('.').map(|(_, cluster)| cluster).unwrap_or(expected);
         let same = presented.iter().any(|name| name.contains(cluster));

@@ -51,7 +51,7 @@ fn a_certificate_loads_for_its_own_node_only() {
 }
 
 #[test]
-fn a_certificate_of_another_authority_or_time_is_refused() {
+fn a_certificate_from_another_ca_or_outside_its_validity_period_is_refused() {
     let root = tempfile::tempdir().unwrap();
     let (ca, stranger, out) =
         (root.path().join("ca"), root.path().join("stranger"), root.path().join("node-1"));
@@ -76,7 +76,7 @@ fn a_certificate_of_another_authority_or_time_is_refused() {
 }
 
 #[test]
-fn unreadable_files_are_named() {
+fn errors_identify_unreadable_files() {
     let root = tempfile::tempdir().unwrap();
     let (ca, out) = (root.path().join("ca"), root.path().join("node-1"));
     let cluster_id = Uuid::new_v4();
@@ -105,7 +105,7 @@ fn unreadable_files_are_named() {
 }
 
 #[test]
-fn an_authority_is_never_replaced_and_keys_are_private() {
+fn an_existing_ca_is_never_overwritten_and_key_files_are_private() {
     use std::os::unix::fs::PermissionsExt as _;
     let root = tempfile::tempdir().unwrap();
     let (ca, out) = (root.path().join("ca"), root.path().join("node-1"));
@@ -208,7 +208,7 @@ fn rotation_survives_a_crash_between_certificate_and_key_and_retains_external_ca
 }
 
 #[test]
-fn datagrams_open_only_whole_fresh_and_in_their_cluster() {
+fn only_intact_recent_datagrams_of_the_same_cluster_are_decrypted() {
     let (cluster_id, key) = (Uuid::new_v4(), [7; cipher::KEY_BYTES]);
     let ours = GossipCipher::new(cluster_id, &key);
     let sealed = ours.seal(node(3), 1_000_000, b"hello").unwrap();

@@ -1,5 +1,5 @@
-//! Measures the replication lag of one database from the positions that its nodes report. The age of probe rows is no
-//! measure there, because probes stop while a database is idle.
+//! Measures the replication lag of one database from the positions that its nodes report. The age of probe rows cannot
+//! be used, because probes stop while a database is idle.
 
 use std::collections::{BTreeMap, VecDeque};
 

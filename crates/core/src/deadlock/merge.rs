@@ -17,7 +17,7 @@ struct Server<'a> {
     /// The committed global transactions that are still prepared on this node.
     committed: BTreeSet<&'a Gid>,
     backends: BTreeMap<u32, &'a Backend>,
-    /// The backends that belong to a global transaction or a vote.
+    /// The backends that belong to a global transaction, a vote, or a transaction with lock sessions.
     owners: BTreeMap<u32, Vertex>,
     /// The lock waits between backends, which are all that PostgreSQL's own detector sees.
     locks: Edges<u32>,
@@ -31,10 +31,11 @@ impl Graph {
             .filter(|(_, state)| matches!(state, BranchState::Coordinating { .. }))
             .map(|(gid, _)| gid)
             .collect();
-        let servers: BTreeMap<_, _> = reports
+        let mut servers: BTreeMap<_, _> = reports
             .iter()
             .map(|(node, report)| (*node, Server::new(*node, report, &undecided)))
             .collect();
+        join_lock_sessions(reports, &mut servers);
         let mut graph = Self::default();
         for server in servers.values() {
             let report = server.report;
@@ -47,7 +48,8 @@ impl Graph {
                 single(server.apply(wait.origin), kind, server.apply(wait.cause))
             }));
             for backend in &report.backends {
-                if let session @ Vertex::Session { .. } = server.vertex(backend.pid) {
+                let session = Vertex::Session { node: server.node, pid: backend.pid };
+                if server.vertex(backend.pid) == session {
                     graph.sessions.insert(session, backend.clone());
                 }
             }
@@ -205,6 +207,39 @@ impl<'a> Server<'a> {
 
     fn apply(&self, origin: NodeId) -> Vertex {
         Vertex::Apply { node: self.node, origin }
+    }
+}
+
+/// Gives a transaction and its lock sessions one vertex. It is that of the backend that can wait: the running lock
+/// session, or else the transaction's own.
+fn join_lock_sessions(
+    reports: &BTreeMap<NodeId, Report>,
+    servers: &mut BTreeMap<NodeId, Server<'_>>,
+) {
+    let mut transactions: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (node, report) in reports {
+        for session in &report.lock_sessions {
+            let client = (session.client_node, session.client_pid);
+            transactions.entry(client).or_default().push((*node, session));
+        }
+    }
+    for ((node, pid), sessions) in transactions {
+        let running = sessions.iter().find(|(_, session)| session.is_running);
+        let mut branches = reports.get(&node).into_iter().flat_map(|report| &report.branches);
+        let committing = branches.find(|(_, state)| {
+            matches!(state, BranchState::Coordinating { pid: prepared, .. } if *prepared == pid)
+        });
+        let vertex = match (running, committing) {
+            (Some((node, session)), _) => Vertex::Session { node: *node, pid: session.pid },
+            (None, Some((gid, _))) => Vertex::Global(gid.clone()),
+            (None, None) => Vertex::Session { node, pid },
+        };
+        let backends = sessions.iter().map(|(node, session)| (*node, session.pid));
+        for (node, pid) in backends.chain(running.map(|_| (node, pid))) {
+            if let Some(server) = servers.get_mut(&node) {
+                server.owners.insert(pid, vertex.clone());
+            }
+        }
     }
 }
 

@@ -23,6 +23,6 @@ pub use self::description::Description;
 pub use self::graph::{Graph, Vertex, Wait, WaitKind};
 pub use self::reduction::{Deadlock, Victim};
 pub use self::report::{
-    Backend, BackendKind, BackendWait, BranchState, CommitQuorum, DdlBlocker, DdlWait, LockWait,
-    Report, StreamWait,
+    Backend, BackendKind, BackendWait, BranchState, CommitQuorum, DdlBlocker, DdlWait, LockSession,
+    LockWait, Report, StreamWait,
 };

@@ -20,6 +20,22 @@ pub struct Report {
     pub stream_waits: Vec<StreamWait>,
     /// What the waiting commits need, if they are known to be of class `applied`.
     pub commit_quorum: Option<CommitQuorum>,
+    /// The backends that lock rows for the open transactions of other nodes.
+    #[serde(default)]
+    pub lock_sessions: Vec<LockSession>,
+}
+
+/// A backend of the agent that locks rows for a client's transaction on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockSession {
+    /// The process ID.
+    pub pid: u32,
+    /// The node of the transaction.
+    pub client_node: NodeId,
+    /// The process ID of the transaction's own backend.
+    pub client_pid: u32,
+    /// Whether the transaction is waiting for this backend.
+    pub is_running: bool,
 }
 
 /// A server process, together with its parallel workers.
@@ -43,7 +59,7 @@ pub struct Backend {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendKind {
-    /// A client. No other kind of backend can be a victim.
+    /// A client, or its lock session. No other kind of backend can be a victim.
     Client,
     /// The apply worker of this origin.
     Apply(NodeId),

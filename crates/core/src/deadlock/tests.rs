@@ -183,7 +183,25 @@ fn reduction_and_victims_match_a_brute_force_search() {
 }
 
 #[test]
-fn a_ring_loses_its_youngest_transaction() {
+fn a_transaction_and_its_lock_sessions_are_one_vertex() {
+    // Session 10 on node 1 has its locks on node 2 in backend 20, and waits in backend 30 on node 3 for session 11.
+    let holder = |pid, client: (u16, u32), is_running| LockSession {
+        pid,
+        client_node: node(client.0),
+        client_pid: client.1,
+        is_running,
+    };
+    let mut cluster = Cluster::default();
+    cluster.on(2).lock_sessions.extend([holder(20, (1, 10), false), holder(21, (3, 11), true)]);
+    cluster.on(3).lock_sessions.push(holder(30, (1, 10), true));
+    cluster.on(3).backends.extend([blocked(30, &[11], &[]), client(11)]);
+    assert_eq!(cluster.victims(), []);
+    cluster.on(2).backends.extend([blocked(21, &[20], &[]), client(20)]);
+    assert_eq!(cluster.victims(), [Some(session(3, 30))]);
+}
+
+#[test]
+fn the_youngest_transaction_of_a_cycle_is_the_victim() {
     let mut cluster = ring(Scope::All, &[]);
     assert_eq!(cluster.victims(), [Some(Vertex::Global(gid(30, 2)))]);
     cluster.on(2).backends[1].transaction_start = Some(Timestamp(40));

@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn each_deviation_has_its_command() {
+    fn each_finding_suggests_a_command() {
         let (mut cluster, id) = (production(), NodeId::new(2).unwrap());
         cluster.nodes.values_mut().for_each(|node| node.tls_required = false);
         cluster.clock_offsets_ms.insert(id, 600);

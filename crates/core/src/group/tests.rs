@@ -21,7 +21,7 @@ fn lsn(at: usize) -> Lsn {
     Lsn(100 * (at as u64 + 1))
 }
 
-/// All histories of `length` transactions on two rows whose times go back by at most a little.
+/// All histories of `length` transactions on two rows whose timestamps decrease at most slightly.
 fn histories(length: usize) -> Vec<Vec<Transaction>> {
     let mut all: Vec<Vec<Transaction>> = vec![Vec::new()];
     for at in 0..length {
@@ -42,8 +42,8 @@ fn histories(length: usize) -> Vec<Vec<Transaction>> {
     all
 }
 
-/// What every row shows after the transactions were applied in groups, where one ends behind each transaction of
-/// `ends` too: its stamp, and the place of its true writer.
+/// The stamp of each row and the index of its true writer after the transactions were applied in groups. A group also
+/// ends after each transaction in `ends`.
 fn apply(
     history: &[Transaction],
     ends: u32,
@@ -76,7 +76,7 @@ fn remembered(history: &[Transaction]) -> History {
     remembered
 }
 
-/// Why the rows would be taken for another writer's, if they would.
+/// Describes how a row would be attributed to the wrong writer, if any is.
 fn wrong(
     history: &[Transaction],
     ends: u32,
@@ -95,7 +95,7 @@ fn wrong(
         let span = stamped.span;
         let is_in = |at: &usize| lsn(*at) > span.after && lsn(*at) <= span.through;
         let wrote = (0..history.len()).filter(is_in).filter(|at| history[*at].1 == row);
-        // A time that two transactions have may stand for the later one, which is not in the group.
+        // A timestamp shared by two transactions can denote the later one, which is outside the group.
         let later = history
             .iter()
             .enumerate()
@@ -103,13 +103,13 @@ fn wrong(
         if wrote.max() != Some(writer) && !later {
             return Some(format!("{told}: another writer is found"));
         }
-        // Whoever is certain by the stamp to have seen the row, has seen its writer.
+        // A transaction that has seen the row according to its stamp has seen the row's writer.
         for seen in 0..=history.len() {
             let mut vector = VersionVector::new();
             if seen > 0 {
                 vector.advance(node(1), lsn(seen - 1));
             }
-            // The node that applies has commits of its own, or no bound is known.
+            // The applying node needs commits of its own, or no bound is known.
             let mut known = known.clone();
             let own = Commit { lsn: Lsn(1), time: Timestamp(1_000_000), xid: 0, alone: true };
             known.committed(node(2), own, &VersionVector::new());
@@ -124,7 +124,7 @@ fn wrong(
 }
 
 #[test]
-fn a_row_of_a_group_is_told_to_be_of_its_writer() {
+fn a_row_applied_in_a_group_is_attributed_to_its_writer() {
     let mut looked_at = 0;
     for length in 1..=4 {
         for history in histories(length) {
@@ -141,7 +141,7 @@ fn a_row_of_a_group_is_told_to_be_of_its_writer() {
 }
 
 #[test]
-fn a_group_that_took_an_earlier_time_would_be_told_wrongly() {
+fn a_group_with_decreasing_timestamps_would_misattribute_rows() {
     let careless = |group: &mut Group, time| {
         let any = *group != Group::default();
         *group = Group::of(time);
@@ -152,7 +152,7 @@ fn a_group_that_took_an_earlier_time_would_be_told_wrongly() {
 }
 
 #[test]
-fn a_group_has_no_more_than_it_may() {
+fn a_group_rejects_excess_transactions_and_earlier_timestamps() {
     let mut group = Group::default();
     assert!(!group.takes(Timestamp(5), 8), "there is none yet");
     group = Group::of(Timestamp(5));
@@ -167,7 +167,7 @@ fn a_group_has_no_more_than_it_may() {
 }
 
 #[test]
-fn who_wrote_a_row_that_nobody_wrote_is_earlier_or_of_the_stamp() {
+fn fallback_writer_is_an_earlier_commit_or_the_stamped_commit() {
     let history: Vec<Transaction> = (0..MAX as i64 + 10).map(|at| (10 * at, 0)).collect();
     let known = remembered(&history);
     let early = known.stamped(node(1), Timestamp(10)).unwrap();
@@ -188,7 +188,7 @@ fn who_wrote_a_row_that_nobody_wrote_is_earlier_or_of_the_stamp() {
 }
 
 #[test]
-fn what_a_group_may_have_is_remembered_when_it_is_stable() {
+fn stable_commits_are_retained_while_they_can_belong_to_an_unstable_group() {
     let history: Vec<Transaction> = (0..MAX as i64 + 10).map(|at| (10 * at, 0)).collect();
     let mut known = remembered(&history);
     let mut stable = VersionVector::new();
@@ -199,7 +199,7 @@ fn what_a_group_may_have_is_remembered_when_it_is_stable() {
 }
 
 #[test]
-fn what_was_applied_by_itself_is_in_no_group() {
+fn a_transaction_applied_individually_belongs_to_no_group() {
     let mut known = remembered(&(0..9).map(|at| (10 * at, 0)).collect::<Vec<_>>());
     let commit = |at: usize, alone| {
         let time = Timestamp(10 * at as i64);
@@ -212,7 +212,7 @@ fn what_was_applied_by_itself_is_in_no_group() {
     assert_eq!(known.stamped(node(1), Timestamp(90)), None, "its stamp is its own");
     let behind = known.stamped(node(1), Timestamp(120)).unwrap();
     assert!(behind.is_whole && behind.span.after >= lsn(9), "{behind:?}");
-    // It was not applied, and comes again with others.
+    // The transaction was not applied, and is retried in a group.
     known.committed(node(1), commit(9, false), &VersionVector::new());
     let again = known.stamped(node(1), Timestamp(120)).unwrap();
     assert!(!again.is_whole && again.span.after < lsn(0), "{again:?}");

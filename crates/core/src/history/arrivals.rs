@@ -16,28 +16,33 @@ pub(super) struct RemoteInserts {
     count: usize,
     /// By origin, in the order of its commits.
     queues: BTreeMap<NodeId, Queue>,
-    /// Those of the queues that are in order.
+    /// The queue entries that have been sorted.
     sorted: BTreeSet<(Digest, RowVersion)>,
-    /// More rows arrived than are remembered: until then, by origin, nothing is known of them.
+    /// For each origin, the position up to which inserts were not recorded because the limit was exceeded.
     unknown: VersionVector,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Queue {
     rows: VecDeque<(Digest, RowVersion)>,
-    /// How many of them, from the front on, are in order.
+    /// The number of leading entries that have been sorted.
     sorted: usize,
 }
 
 impl RemoteInserts {
-    /// Remembers at most `max` rows.
+    /// Tracks at most `max` rows.
     pub(super) fn new(max: usize) -> Self {
         Self { max, ..Self::default() }
     }
 
-    /// How many are remembered.
+    /// The number of tracked rows.
     pub(super) fn len(&self) -> usize {
         self.count
+    }
+
+    /// For each origin, the last transaction with rows that exceeded the limit.
+    pub(super) fn unknown(&self) -> &VersionVector {
+        &self.unknown
     }
 
     pub(super) fn push(&mut self, row: Digest, version: RowVersion) {
@@ -49,7 +54,7 @@ impl RemoteInserts {
         self.count += 1;
     }
 
-    /// The own WAL has been decoded up to where the transaction `through` of `origin` was applied.
+    /// Records that the local WAL has been decoded up to the apply of the transaction `through` of `origin`.
     pub(super) fn decoded(&mut self, origin: NodeId, through: Lsn) {
         if let Some(queue) = self.queues.get_mut(&origin) {
             while let Some(&row) = queue.rows.front().filter(|(_, version)| version.lsn <= through)
@@ -67,15 +72,14 @@ impl RemoteInserts {
         }
     }
 
-    /// Whether an older version of the row than `version` may be among them.
+    /// Whether a version of the row older than `version` may have been inserted.
     pub(super) fn may_have_older(&mut self, row: Digest, version: RowVersion) -> bool {
         self.sort();
         let before = self.sorted.range(..(row, version)).next_back();
         before.is_some_and(|(arrived, _)| *arrived == row) || !self.unknown.is_empty()
     }
 
-    /// The transactions that have brought older versions of the row than `version`, or may have: of each origin the
-    /// last.
+    /// For each origin, the last transaction that may have inserted a version of the row older than `version`.
     pub(super) fn older(&mut self, row: Digest, version: RowVersion) -> VersionVector {
         self.sort();
         let mut older = self.unknown.clone();
@@ -104,7 +108,7 @@ impl RemoteInserts {
         older
     }
 
-    /// Whether any version of the row may be among them.
+    /// Whether any version of the row may have been inserted.
     pub(super) fn may_have(&mut self, row: Digest) -> bool {
         self.sort();
         let Some(origin) = NodeId::new(1) else { return true };
@@ -113,7 +117,7 @@ impl RemoteInserts {
         found.is_some_and(|(arrived, _)| *arrived == row) || !self.unknown.is_empty()
     }
 
-    /// Puts what came since the last time in order.
+    /// Sorts the entries added since the last call.
     fn sort(&mut self) {
         for queue in self.queues.values_mut() {
             self.sorted.extend(queue.rows.iter().skip(queue.sorted));
@@ -133,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_in_order_is_forgotten_as_it_is_passed() {
+    fn inserts_are_pruned_as_decoding_passes_them() {
         let (one, two) = (NodeId::new(1).unwrap(), NodeId::new(2).unwrap());
         let mut arrivals = RemoteInserts::new(3);
         arrivals.push(Digest(7), version(1, 10, 100));
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn more_rows_than_are_remembered_may_be_any() {
+    fn after_overflow_any_row_may_have_an_older_insert() {
         let mut arrivals = RemoteInserts::new(1);
         arrivals.push(Digest(1), version(1, 10, 1));
         arrivals.push(Digest(2), version(1, 11, 2));

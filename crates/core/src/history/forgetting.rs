@@ -10,10 +10,10 @@ use crate::time::Timestamp;
 use crate::version::VersionVector;
 
 impl History {
-    /// What every one of `members` has seen of every origin, also of those that are no members any more, as far as is
-    /// known here, where `applied` has been applied: no transaction that has not seen it can come any more.
+    /// The positions of every origin, including former members, that all `members` are known to have seen, given the
+    /// locally `applied` positions. Every future transaction has seen them.
     ///
-    /// Only what is applied counts: a transaction that is known and not applied may still have to be looked at closely.
+    /// Only applied transactions count, because a known but unapplied transaction may still need a detailed check.
     pub fn stable(
         &mut self,
         here: NodeId,
@@ -23,7 +23,7 @@ impl History {
         self.applied.merge(applied);
         self.applied.advance(here, Lsn(u64::MAX));
         for (origin, growing) in &mut self.growing {
-            // What is written here is applied here.
+            // Local writes count as applied.
             let through = if *origin == here { Lsn(u64::MAX) } else { applied.get(*origin) };
             while growing.front().is_some_and(|(lsn, _)| *lsn <= through) {
                 if let Some((_, vector)) = growing.pop_front() {
@@ -40,19 +40,19 @@ impl History {
                 .filter(|member| *member != origin)
                 .map(|member| self.seen.get(&member).unwrap_or(&nothing).get(origin));
             let here = (origin != here).then(|| applied.get(origin));
-            // Where nobody else is, nobody can write concurrently; but somebody may come before the next write.
+            // Without other members there are no concurrent writes, but a node may join before the next write.
             seen.chain(here).min().unwrap_or_else(|| self.known_through(origin))
         };
         origins.into_iter().map(|origin| (origin, least(origin))).collect()
     }
 
-    /// The last commit of `origin` that is known.
+    /// The last known commit of `origin`.
     fn known_through(&self, origin: NodeId) -> Lsn {
         self.commits.get(&origin).and_then(Commits::last).map_or(Lsn::ZERO, |last| last.lsn)
     }
 
-    /// What of `stable` may be forgotten: everything that committed before the first transaction which is not stable.
-    /// So what takes a unique value is remembered as long as what loses it.
+    /// The part of `stable` that can be pruned: everything that committed before the first unstable transaction. A
+    /// winning claim of a unique value is therefore retained as long as the losing claim.
     pub fn in_order(&self, stable: &VersionVector) -> VersionVector {
         let first_unstable = |(origin, commits): (&NodeId, &Commits)| {
             commits.get(commits.count_through(stable.get(*origin))).map(|commit| commit.time)
@@ -69,9 +69,9 @@ impl History {
         stable.iter().map(through).collect()
     }
 
-    /// Forgets what is stable, but at most `max` writes under a policy: a transaction may have had very many. The
-    /// last stable commits of each origin stay, as many as one group may have, and so does a write on a row that others
-    /// have met which are not stable yet, with all of its origin behind it. Whether there is more.
+    /// Prunes stable entries, but at most `max` writes under a policy, because one transaction can have very many. The
+    /// last stable commits of each origin are kept, up to the maximum group size. So is a write that conflicts with an
+    /// unstable write, with all later writes of its origin. Returns whether more can be pruned.
     pub fn forget(&mut self, stable: &VersionVector, max: usize) -> bool {
         self.forgotten.merge(stable);
         for truncates in self.truncates.values_mut() {
@@ -86,6 +86,7 @@ impl History {
             lsn > stable.get(publisher)
                 || self.writes.least(publisher).is_some_and(|least| least <= lsn)
         });
+        self.inserters.retain(|(_, origin), last| *last > stable.get(*origin));
         self.tombstones.prune(stable);
         self.claims.prune(stable);
         // While a policy changes, not all writes to a row count, so they are only pruned together.
@@ -94,13 +95,13 @@ impl History {
         self.writes.prune((stable, applied), max, self.overflow.as_ref())
     }
 
-    /// Up to where everything may be forgotten.
+    /// The positions up to which the history can be pruned.
     pub fn forgotten(&self) -> &VersionVector {
         &self.forgotten
     }
 
-    /// Whether everything is remembered that a transaction may have met: then it can be settled now as well as in its
-    /// turn.
+    /// Whether all writes that can conflict with a transaction are retained, so that it can still be resolved out of
+    /// order.
     pub fn remembers(&self, origin: NodeId, lsn: Lsn) -> bool {
         lsn > self.forgotten.get(origin) && self.commit(origin, lsn).is_some()
     }

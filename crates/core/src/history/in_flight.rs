@@ -1,12 +1,12 @@
 //! Finds the writes that are *in flight*: checked against the history by an apply worker, but not committed yet.
 //!
-//! A delete or claim of another origin that is recorded meanwhile cannot see their rows, and they are not checked
-//! again. Its transaction must therefore wait until they have committed or rolled back.
+//! A delete, claim or truncate of another origin that is recorded meanwhile cannot see their rows, and they are not
+//! checked again. Its transaction must therefore wait until they have committed or rolled back.
 
 use super::{Digest, History, Writer};
 use crate::ids::NodeId;
 use crate::lsn::Lsn;
-use crate::version::VersionVector;
+use crate::version::{RowVersion, VersionVector};
 
 impl History {
     /// The apply worker of `origin` is about to check its transaction at `lsn`.
@@ -24,9 +24,28 @@ impl History {
         through.iter().any(|(origin, lsn)| lsn.min(self.started.get(origin)) > applied.get(origin))
     }
 
-    /// For each origin, the last recent insert of the row that is concurrent with `writer` and older.
-    pub fn losing_inserts(&mut self, row: Digest, writer: &Writer<'_>) -> VersionVector {
-        self.arrivals.older_unseen(row, writer)
+    /// A remote transaction inserts into the table.
+    pub fn inserts_into(&mut self, table: Digest, version: RowVersion) {
+        let last = self.inserters.entry((table, version.origin)).or_default();
+        *last = version.lsn.max(*last);
+    }
+
+    /// For each origin, the last insert into the table, if `writer` had not seen it.
+    pub fn unseen_inserts(&self, table: Digest, writer: &Writer<'_>) -> VersionVector {
+        self.unseen_inserts_through(table, &self.started, writer)
+    }
+
+    /// For each origin, the last recent insert of the row that is concurrent with `writer` and older. Beyond the limit
+    /// on recorded rows, every concurrent insert into the table counts.
+    pub fn losing_inserts(
+        &mut self,
+        table: Digest,
+        row: Digest,
+        writer: &Writer<'_>,
+    ) -> VersionVector {
+        let mut losers = self.unseen_inserts_through(table, self.arrivals.unknown(), writer);
+        losers.merge(&self.arrivals.older_unseen(row, writer));
+        losers
     }
 
     /// For each origin, the last claim of the value for another row that is concurrent with `writer` and older.
@@ -40,6 +59,19 @@ impl History {
         });
         last
     }
+
+    fn unseen_inserts_through(
+        &self,
+        table: Digest,
+        through: &VersionVector,
+        writer: &Writer<'_>,
+    ) -> VersionVector {
+        let unseen = |(origin, lsn): (NodeId, Lsn)| {
+            let last = lsn.min(*self.inserters.get(&(table, origin))?);
+            (last > writer.seen_through(origin)).then_some((origin, last))
+        };
+        through.iter().filter_map(unseen).collect()
+    }
 }
 
 #[cfg(test)]
@@ -48,7 +80,8 @@ mod tests {
 
     use super::*;
     use crate::time::Timestamp;
-    use crate::version::RowVersion;
+
+    const TABLE: Digest = Digest(9);
 
     #[test]
     fn an_older_concurrent_write_is_awaited_until_it_commits_or_rolls_back() {
@@ -65,9 +98,12 @@ mod tests {
             history.claim(value, row, &writer);
         }
         let losers = VersionVector::from_iter([(older.version.origin, Lsn(5))]);
-        assert_eq!(history.losing_inserts(row, &winner), losers);
+        assert_eq!(history.losing_inserts(TABLE, row, &winner), losers);
         assert_eq!(history.losing_claims(value, other_row, &winner), losers);
-        assert_eq!(history.losing_inserts(row, &Writer { vector: &losers, ..winner }), empty);
+        assert_eq!(
+            history.losing_inserts(TABLE, row, &Writer { vector: &losers, ..winner }),
+            empty
+        );
         assert!(history.has_in_flight(&losers, &empty) && !history.has_in_flight(&losers, &losers));
         history.abort_apply(older.version.origin);
         assert!(!history.has_in_flight(&losers, &empty));

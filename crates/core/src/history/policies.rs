@@ -13,7 +13,7 @@ impl History {
         self.policies.entry(table).or_default().changed(change);
     }
 
-    /// Whether a change of a table's policy is remembered: while one is, all its writes are noted.
+    /// Whether a change of the table's policy is retained. While one is, all writes to the table are recorded.
     pub fn has_policy_changes(&self, table: Digest) -> bool {
         self.policies.contains_key(&table)
     }
@@ -25,7 +25,7 @@ impl History {
         }
     }
 
-    /// What all writes on a row make of it, of a table that has the policy `now`: see [`Epochs::settle`].
+    /// Resolves all writes to a row of a table whose current policy is `now`; see [`Epochs::settle`].
     pub fn rule<'a>(
         &self,
         table: Digest,
@@ -43,8 +43,8 @@ impl History {
         }
     }
 
-    /// Forgets changes of policies that nothing can come without, with the writes that do not count since: see
-    /// [`Epochs::forget`]. `now` is up to where transactions of each origin are known.
+    /// Prunes the policy changes that every future write has seen, with the writes that they supersede; see
+    /// [`Epochs::forget`]. `now` has the last known position of each origin.
     pub fn forget_policies(&mut self, stable: &VersionVector, now: &VersionVector) {
         self.policies.retain(|table, epochs| {
             if let Some(last) = epochs.forget(stable, now) {
@@ -54,8 +54,8 @@ impl History {
         });
     }
 
-    /// What of `stable` the spools need not hold any more: a change of a policy that is remembered is read again, and
-    /// so is what a remembered write left.
+    /// The part of `stable` that the spools can discard. Retained policy changes and the rows of retained writes must
+    /// remain readable.
     pub fn dispensable(&self, stable: &VersionVector) -> VersionVector {
         let before = |(origin, lsn): (_, Lsn)| {
             let policies = self.policies.values().filter_map(|epochs| epochs.first_of(origin));

@@ -19,33 +19,33 @@ use crate::version::{RowVersion, VersionVector};
 pub struct TruncatedWrites {
     /// The truncate.
     pub by: RowVersion,
-    /// The transactions of each origin among which they are.
+    /// For each origin, the range of transactions that contains these writes.
     pub spans: BTreeMap<NodeId, Span>,
 }
 
 impl History {
-    /// Whether a truncate of the table is remembered that the writer had not seen.
+    /// Whether the table has a retained truncate that the writer had not seen.
     pub fn is_truncated_unseen(&self, table: Digest, writer: &Writer<'_>) -> bool {
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
         truncates.iter().any(|truncate| !writer.has_seen(&truncate.version))
     }
 
-    /// What the remembered truncates of a table have taken away, of those that the writer had not seen.
+    /// The writes removed by the retained truncates of a table that the writer had not seen.
     pub fn taken_away(&self, table: Digest, writer: &Writer<'_>) -> Vec<TruncatedWrites> {
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
         let unseen = truncates.iter().filter(|truncate| !writer.has_seen(&truncate.version));
         unseen.map(|truncate| self.lost_to(truncate.version, &truncate.vector)).collect()
     }
 
-    /// What this truncate of the table has taken away, if it is remembered.
+    /// The writes removed by this truncate of the table, if it is retained.
     pub fn taken_away_by(&self, table: Digest, truncate: RowVersion) -> Option<TruncatedWrites> {
         let truncates = self.truncates.get(&table)?;
         let known = truncates.iter().find(|known| known.version == truncate)?;
         Some(self.lost_to(known.version, &known.vector))
     }
 
-    /// What a truncate with this vector has taken away. What it had not seen of an origin was committed after the last
-    /// that it had: only what is later than that can be later than such a write.
+    /// The writes removed by a truncate with this vector. An origin's unseen writes follow its last seen commit, so
+    /// only writes later than that commit can be later than an unseen write.
     fn lost_to(&self, by: RowVersion, vector: &VersionVector) -> TruncatedWrites {
         let through = |origin: NodeId| match origin == by.origin {
             true => Lsn(by.lsn.0.saturating_sub(1)),
@@ -68,7 +68,7 @@ impl History {
         TruncatedWrites { by, spans: self.commits.iter().filter_map(span).collect() }
     }
 
-    /// The transactions that the writer had not seen, as far as they are known: of each other origin the last.
+    /// For each other origin, the last known transaction that the writer had not seen.
     pub fn unseen_by(&self, writer: &Writer<'_>) -> VersionVector {
         let last = self
             .commits
@@ -91,7 +91,7 @@ impl History {
         self.commits.iter().filter_map(earliest).min()
     }
 
-    /// Up to which commit time rows may be stamped whose writer committed before `time`: they may have come in a group.
+    /// The latest stamp of a row whose writer committed before `time`, given that it may have been applied in a group.
     pub fn stamped_until(&self, time: Timestamp) -> Timestamp {
         let until = |commits: &Commits| {
             let (before, _) = commits.between(Timestamp(i64::MIN), time).next_back()?;
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_earlier_unseen_write_can_meet_is_looked_for() {
+    fn truncated_spans_include_only_writes_that_an_unseen_write_can_conflict_with() {
         let mut history = History::new(10);
         let second = 1_000_000;
         let none = vector(&[]);
@@ -118,8 +118,8 @@ mod tests {
         let truncate = version(1, 9, 50 * second);
         let taken = history.lost_to(truncate, &seen);
         let span = |after, through| Span { after: Lsn(after), through: Lsn(through) };
-        // Of node 3 it had seen nothing after second 10: what is from before that, only node 1's first transaction,
-        // meets nothing.
+        // The truncate had seen nothing of node 3 after second 10. Earlier writes, here only node 1's first
+        // transaction, cannot conflict.
         let expected =
             BTreeMap::from([(node(1), span(5, 8)), (node(2), span(6, 7)), (node(3), span(2, 3))]);
         assert_eq!(taken, TruncatedWrites { by: truncate, spans: expected });
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncate_concerns_those_who_had_not_seen_it() {
+    fn a_truncate_conflicts_only_with_writers_that_had_not_seen_it() {
         let (mut history, table) = (History::new(10), Digest(10));
         let none = vector(&[]);
         history.truncated(table, &Writer { version: version(1, 9, 9), vector: &none });

@@ -8,13 +8,13 @@ use crate::version::VersionVector;
 #[derive(Clone, Debug, Default)]
 pub struct UndecodedVisibility {
     seen: VersionVector,
-    /// What was applied when the WAL ended there; it has not been decoded up to there.
+    /// A WAL position that decoding has not reached yet, and the positions that were applied when the WAL ended there.
     awaited: Option<(Lsn, VersionVector)>,
 }
 
 impl UndecodedVisibility {
-    /// What they have seen, when `applied` is applied here, the own WAL reaches to `wal` at least, and it has been
-    /// decoded up to `decoded`.
+    /// The vector that all undecoded transactions have seen, given that `applied` is applied locally, the local WAL
+    /// extends at least to `wal`, and it has been decoded up to `decoded`.
     pub fn have_seen(&mut self, applied: &VersionVector, wal: Lsn, decoded: Lsn) -> &VersionVector {
         if decoded >= wal {
             (self.seen, self.awaited) = (applied.clone(), None);
@@ -35,7 +35,7 @@ mod tests {
     use crate::ids::NodeId;
 
     #[test]
-    fn what_is_applied_is_seen_by_all_when_the_wal_behind_it_is_decoded() {
+    fn applied_transactions_count_as_seen_once_the_preceding_wal_is_decoded() {
         let applied = |lsn: u64| VersionVector::from_iter([(NodeId::new(2).unwrap(), Lsn(lsn))]);
         let mut undecoded = UndecodedVisibility::default();
         assert_eq!(*undecoded.have_seen(&applied(1), Lsn(10), Lsn(0)), VersionVector::new());

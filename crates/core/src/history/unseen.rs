@@ -57,7 +57,7 @@ impl History {
         unseen
     }
 
-    /// Whether the commit of the top-level transaction `xid` of `origin` is remembered.
+    /// Whether the commit of the top-level transaction `xid` of `origin` is retained.
     pub fn has_commit(&self, origin: NodeId, time: Timestamp, xid: u32) -> bool {
         let commits = self.commits.get(&origin);
         commits
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_position_of_a_commit_decides_whatever_its_time() {
+    fn visibility_depends_on_the_commit_position_not_the_timestamp() {
         let commits = [(2, 10, 9_000_000), (2, 11, 5), (1, 99, 7)];
         assert!(is_unseen(&commits, 5, Some(2)));
         assert!(!is_unseen(&commits, 9_000_000, Some(2)));

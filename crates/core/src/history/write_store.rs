@@ -199,7 +199,7 @@ impl WriteStore {
         self.each(row, |version, _| {
             latest = latest.max((version.lsn <= applied.get(version.origin)).then_some(version));
         });
-        // What is stable, and was seen by the latest applied write and by all later ones.
+        // Writes that are stable, and were seen by the latest applied write and by all later ones.
         let mut past = stable.clone();
         self.each(row, |version, offset| {
             if latest.is_some_and(|latest| version >= latest) {

@@ -10,7 +10,7 @@ use crate::lsn::Lsn;
 use crate::policy::{Effect, Write};
 use crate::version::{RowVersion, VersionVector};
 
-/// A truncate of a table, which removed what it had seen.
+/// A truncate of a table, which removed the writes that it had seen.
 #[derive(Clone, Debug)]
 pub(super) struct Truncate {
     pub(super) version: RowVersion,
@@ -18,7 +18,7 @@ pub(super) struct Truncate {
 }
 
 impl Truncate {
-    /// The positions up to which it removed the rows of writes. Those of its own transaction follow it.
+    /// The positions up to which it removed the rows of other transactions.
     fn removed(&self) -> VersionVector {
         let mut removed = self.vector.clone();
         removed.remove(self.version.origin);
@@ -26,32 +26,32 @@ impl Truncate {
         removed
     }
 
-    /// Whether every transaction that is still to come has seen it.
+    /// Whether every future transaction has seen it.
     pub(super) fn is_stable(&self, stable: &VersionVector) -> bool {
         self.version.lsn <= stable.get(self.version.origin)
     }
 }
 
-/// A write on a row of a table with a policy of its own.
+/// A write to a row of a table with a non-default policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownWrite {
-    /// Who wrote and when.
+    /// The writer and its commit time.
     pub version: RowVersion,
-    /// What the writer had seen of the others.
+    /// The transactions of other nodes that the writer had seen.
     pub vector: VersionVector,
-    /// What was done.
+    /// The kind of write.
     pub effect: Effect,
     /// The columns that were changed.
     pub changed: BTreeSet<u16>,
-    /// Whether it was decided upon with what was known then, or is of this node: a write that becomes known after that,
-    /// and had not seen it, does not count yet.
+    /// Whether the write is local, or has been resolved against the writes known at the time. A concurrent write that
+    /// becomes known later is not reflected yet.
     pub settled: bool,
-    /// Whether a truncate had seen it: what it left is gone.
+    /// Whether a truncate had seen the write, and so removed its row.
     pub truncated: bool,
 }
 
 impl KnownWrite {
-    /// A write that is forgotten: of what it had seen and changed nothing is known any more.
+    /// A pruned write, whose vector and changed columns are no longer known.
     pub fn forgotten(version: RowVersion, effect: Effect) -> Self {
         let (vector, changed) = (VersionVector::new(), BTreeSet::new());
         Self { version, vector, effect, changed, settled: true, truncated: false }
@@ -62,7 +62,7 @@ impl KnownWrite {
         if origin == self.version.origin { self.version.lsn } else { self.vector.get(origin) }
     }
 
-    /// The write as policies look at it.
+    /// The write as input for a policy.
     pub fn as_write(&self) -> Write<'_> {
         let Self { version, vector, effect, changed, .. } = self;
         Write { version: *version, ran_on: version.origin, seen: vector, effect: *effect, changed }
@@ -70,8 +70,8 @@ impl KnownWrite {
 }
 
 impl History {
-    /// A write on a row of a table with a policy of its own. Answers whether another one is known that it had not seen.
-    /// What one transaction does to one row is one write.
+    /// Records a write to a table with a non-default policy. Returns whether the row has a known write that this one
+    /// had not seen. All changes of one row by one transaction count as one write.
     pub fn wrote(&mut self, table: Digest, row: Digest, mut write: KnownWrite) -> bool {
         let version = write.version;
         let truncates = self.truncates.get(&table).map(Vec::as_slice).unwrap_or_default();
@@ -83,7 +83,7 @@ impl History {
         unseen
     }
 
-    /// A write on a row of a table with a policy of its own is decided upon with what is known now, or is still to be.
+    /// Marks a write to a table with a non-default policy as resolved against the known writes, or as unresolved.
     pub fn set_settled(&mut self, row: Digest, version: RowVersion, settled: bool) {
         if let Some(mut entry) = self.writes.find(row, version)
             && entry.write.settled != settled
@@ -93,13 +93,12 @@ impl History {
         }
     }
 
-    /// Whether a write on a row of a table with a policy of its own was decided upon without this one, which had not
-    /// seen it.
+    /// Whether another write to the row was resolved without this write, which had not seen it.
     pub fn missed(&self, row: Digest, writer: &Writer<'_>) -> bool {
         self.writes_unseen(row, writer).iter().any(|known| known.settled)
     }
 
-    /// The writes on a row of a table with a policy of its own that are remembered, earliest first.
+    /// The retained writes to a row of a table with a non-default policy, earliest first.
     pub fn writes(&self, row: Digest) -> Vec<KnownWrite> {
         self.writes.read(row, |_| Lsn::ZERO)
     }
@@ -116,21 +115,24 @@ impl History {
         self.writes.find(row, version).is_some()
     }
 
-    /// A table was truncated: the writes on its rows that this one had seen leave none, also those that are told later.
+    /// Records a truncate, which removes the rows of the writes that it had seen, including writes recorded later.
     pub fn truncated(&mut self, table: Digest, writer: &Writer<'_>) {
         let truncate = Truncate { version: writer.version, vector: writer.vector.clone() };
-        self.writes.record(table, TableEvent::Truncated(truncate.version, truncate.removed()));
+        // The event affects only the writes recorded so far, which include the earlier ones of its own transaction.
+        let mut removed = truncate.removed();
+        removed.advance(writer.version.origin, writer.version.lsn);
+        self.writes.record(table, TableEvent::Truncated(truncate.version, removed));
         let truncates = self.truncates.entry(table).or_default();
         if truncates.iter().all(|known| known.version != truncate.version) {
             truncates.push(truncate);
         }
     }
 
-    /// The rows of which it is not certain, after a start, that they are as all writes on them make them, each with its
-    /// latest write: another one had not seen that, nor it the other one.
+    /// The rows that, after startup, may not reflect all their writes because the latest write is concurrent with
+    /// another. Each is returned with its latest write.
     ///
-    /// `cut` is up to where the spools tell nothing any more. What had not seen that was looked at before it was cut,
-    /// and others that it met may be missing.
+    /// `cut` is the position up to which the spools have been pruned. A write that had not seen `cut` was checked
+    /// before that pruning, and the writes that it conflicted with may be missing.
     pub fn uncertain(&self, cut: &VersionVector) -> Vec<(Digest, RowVersion)> {
         let latest = |(row, last): (Digest, Vec<RowVersion>)| {
             let last = last.into_iter().filter_map(|version| self.writes.find(row, version));
@@ -156,7 +158,7 @@ mod tests {
 
     const TABLE: Digest = Digest(10);
 
-    /// An insert of `origin` with this LSN, which is its commit time too, by who had seen `vector`.
+    /// An insert of `origin` that had seen `vector`. Its LSN is also its commit time.
     fn wrote(
         history: &mut History,
         row: Digest,
@@ -174,13 +176,13 @@ mod tests {
         version(origin, lsn, i64::try_from(lsn).unwrap_or(i64::MAX))
     }
 
-    /// Which of the remembered writes on a row a truncate has removed.
+    /// Which of the retained writes to a row a truncate has removed.
     fn removed(history: &History, row: Digest) -> Vec<bool> {
         history.writes(row).iter().map(|write| write.truncated).collect()
     }
 
     #[test]
-    fn a_write_that_becomes_known_after_another_was_decided_upon_was_missed() {
+    fn a_concurrent_write_discovered_after_resolution_is_reported_as_missed() {
         let mut history = History::new(10);
         let unaware = vector(&[]);
         let local = Writer { version: at(1, 8), vector: &unaware };
@@ -194,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncate_removes_what_it_had_seen_whichever_is_told_first() {
+    fn a_truncate_removes_the_writes_it_had_seen_in_either_arrival_order() {
         let mut history = History::new(10);
         let (unaware, of_two) = (vector(&[]), vector(&[(2, 7)]));
         wrote(&mut history, ROW, (1, 5), &unaware);
@@ -208,7 +210,7 @@ mod tests {
         assert_eq!(removed(&history, OTHER), [true, false, true, false], "by version");
         history.truncated(Digest(11), &Writer { version: at(3, 99), vector: &vector(&[(2, 99)]) });
         assert_eq!(removed(&history, ROW), [true, true, false], "of another table");
-        // Nothing can come any more that it had seen.
+        // No write that the truncate had seen can still arrive.
         history.forget(&vector(&[(1, 9)]), usize::MAX);
         wrote(&mut history, Digest(12), (2, 5), &unaware);
         assert_eq!(removed(&history, Digest(12)), [false]);
@@ -237,7 +239,7 @@ mod tests {
                 history.published(node(copy.0), Lsn(copy.1), node(1));
                 wrote(&mut history, ROW, copy, &unaware);
                 wrote(&mut history, ROW, (3, 8), &unaware);
-                // The copy is stable, but the write that met it is not.
+                // The copy is stable, but the conflicting write is not.
                 history.forget(&vector(&[copy]), usize::MAX);
                 let known = history.writes(ROW);
                 let writes: Vec<_> = known.iter().map(KnownWrite::as_write).collect();
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_met_unseen_is_uncertain_after_a_start_unless_more_may_have_met_it() {
+    fn concurrent_writes_are_uncertain_after_startup_unless_the_history_is_incomplete() {
         let mut history = History::new(10);
         let unaware = vector(&[]);
         wrote(&mut history, ROW, (1, 5), &unaware);
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_kept_with_its_spool_while_others_that_met_it_are() {
+    fn a_write_and_its_spool_are_retained_as_long_as_concurrent_writes() {
         let mut history = History::new(10);
         let unaware = vector(&[]);
         wrote(&mut history, OTHER, (1, 4), &unaware);
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_write_is_forgotten_alone_when_all_later_ones_had_seen_it() {
+    fn a_write_covered_by_all_later_writes_is_pruned_individually() {
         let mut history = History::new(10);
         wrote(&mut history, ROW, (1, 5), &vector(&[]));
         wrote(&mut history, ROW, (2, 7), &vector(&[(1, 5)]));

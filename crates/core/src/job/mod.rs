@@ -101,7 +101,7 @@ pub struct StepResult {
     pub ending: Ending,
     /// The node to which it was last assigned.
     pub node: Option<NodeId>,
-    /// What happened, for people.
+    /// A human-readable description of the result.
     pub message: String,
 }
 
@@ -221,7 +221,7 @@ pub enum Action {
         expected: Attempt,
         /// How the step ended.
         ending: Ending,
-        /// What happened, for people.
+        /// A human-readable description of the result.
         message: String,
     },
     /// Requests cancellation.

@@ -14,7 +14,7 @@ fn id(count: u64) -> Id {
 }
 
 #[test]
-fn an_id_is_read_as_it_is_written() {
+fn id_round_trips_through_text() {
     let one = id(7);
     assert_eq!(one.to_string(), "00030123456789abcdef000000000007");
     assert_eq!(one.to_string().parse(), Ok(one));
@@ -26,7 +26,7 @@ fn an_id_is_read_as_it_is_written() {
 }
 
 #[test]
-fn what_is_forgotten_is_not_covered() {
+fn the_index_does_not_cover_the_time_of_evicted_entries() {
     let mut index = Index::new(3, 100, 1_000);
     assert!(!index.covers(1_000) && index.covers(1_001));
     index.filled_from(900);
@@ -35,7 +35,7 @@ fn what_is_forgotten_is_not_covered() {
         index.note(id(count), SEEN, at_ms);
     }
     assert!(index.covers(901) && index.len() == 3);
-    // Too many: the oldest goes, and whatever was committed up to then may have been it.
+    // Overflow evicts the oldest entry, so commits up to its time are no longer covered.
     let other = ObservedCommit { promise: CommitDurability::Members, ..SEEN };
     index.note(id(4), other, 1_040);
     assert_eq!((index.get(id(1)), index.get(id(4))), (None, Some(other)));
@@ -44,25 +44,25 @@ fn what_is_forgotten_is_not_covered() {
     index.note(id(5), SEEN, 1_131);
     assert_eq!((index.get(id(3)), index.len()), (None, 2));
     assert!(!index.covers(1_030) && index.covers(1_031));
-    // An index that is full may have lost what filled it.
+    // A full index may have evicted the entries that it was filled with.
     let mut full = Index::new(1, 100, 1_000);
     full.note(id(1), SEEN, 1_000);
     full.filled_from(900);
     assert!(!full.covers(1_000));
 }
 
-/// The node of a transaction, its agent, and one question about the transaction.
+/// The node of a transaction, its agent, and one status request for the transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct World {
-    /// The session that works on the COMMIT.
+    /// The session that executes the COMMIT.
     session: bool,
-    /// Its commit record, behind which the WAL ended then.
+    /// Its commit record, which was then the last record in the WAL.
     commit: Option<u64>,
-    /// Where the WAL ends, and up to where it is on the disk.
+    /// The insert and flush positions of the WAL.
     inserted: u64,
     flushed: u64,
     server: bool,
-    /// Up to where the agent has read the WAL, what it knows from there, and what it keeps in its spool.
+    /// The agent's read position in the WAL, what it has observed there, and what its spool retains.
     read: u64,
     seen: bool,
     covers: bool,
@@ -83,21 +83,21 @@ struct Question {
 const NOT_ASKED: Question =
     Question { gone: None, end: None, read: None, seen: None, answer: None };
 
-/// What a careless agent does otherwise.
+/// A deliberate bug in the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    /// It takes a session for gone that is not.
+    /// It assumes that a running session has ended.
     GoneNotAsked,
-    /// It looks where the WAL ends before it asks for the session.
+    /// It reads the end of the WAL before it checks the session.
     EndFirst,
-    /// It takes what is on the disk for the end of the WAL.
+    /// It uses the flush position as the end of the WAL.
     EndOnDisk,
     /// It does not wait for the WAL to be read.
     NotRead,
-    /// It looks into its index before that.
+    /// It consults its index before the WAL has been read.
     IndexFirst,
-    /// It takes an index that has forgotten something for a whole one.
+    /// It treats an index with evicted entries as complete.
     Forgetful,
 }
 
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// What may happen next, by itself and by the agent.
+    /// The possible next states, through external events and through steps of the agent.
     fn next(&self, fault: Fault) -> Vec<Self> {
         let mut worlds = Vec::new();
         let mut add = |change: &dyn Fn(&mut Self)| {
@@ -143,7 +143,7 @@ impl World {
             add(&|world| {
                 (world.server, world.session, world.inserted) = (false, false, world.flushed);
                 world.commit = world.commit.filter(|at| *at <= world.flushed);
-                // A restarted server has another number for everything: what was being asked is asked again.
+                // A restart changes all identifiers of the server, so the request starts over.
                 world.ask_again();
             });
         } else {
@@ -158,14 +158,14 @@ impl World {
             });
         }
         if self.agent {
-            // Others push it out.
+            // Other entries evict it.
             add(&|world| (world.seen, world.covers) = (false, false));
             add(&|world| {
                 world.agent = false;
                 world.ask_again();
             });
         } else {
-            // It reads its spool at the start, or had lost too much of it.
+            // The agent reads its spool at startup, or has lost too much of it.
             add(&|world| {
                 (world.agent, world.seen, world.covers) = (true, world.spooled, true);
             });
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// The next step of the question.
+    /// The next step of the status request.
     fn ask(&self, fault: Fault) -> Self {
         let mut world = self.clone();
         let end = if fault == Fault::EndOnDisk { self.flushed } else { self.inserted };
@@ -229,7 +229,8 @@ impl World {
         world
     }
 
-    /// The answer, if it is wrong: what was told as committed is on the disk, what was told as aborted is nowhere.
+    /// Whether the response is wrong. A reported commit must be on disk, and a reported abort must have no commit
+    /// record.
     fn is_wrong(&self) -> bool {
         match self.question.answer {
             None => false,
@@ -239,7 +240,7 @@ impl World {
     }
 }
 
-/// All worlds that can come about; the answers that were given, and whether one was or became wrong.
+/// Explores all reachable states. Returns the responses, and whether any was or became wrong.
 fn explore(fault: Fault) -> (BTreeSet<bool>, bool) {
     let (mut known, mut ahead) = (BTreeSet::from([World::new()]), vec![World::new()]);
     let (mut answers, mut wrong) = (BTreeSet::new(), false);

@@ -14,27 +14,27 @@ use crate::version::{RowVersion, VersionVector};
 /// A change of a table's policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Who changed it and when.
+    /// The writer of the change and its commit time.
     pub version: RowVersion,
-    /// What it was, where it was changed.
+    /// The previous policy on the node that made the change.
     pub before: TablePolicy,
-    /// What it is from then on.
+    /// The new policy.
     pub after: TablePolicy,
-    /// Since all writes to come have seen it: up to where transactions may not have.
+    /// Set once all future writes have seen the change: the positions up to which transactions may not have seen it.
     unseen_through: Option<VersionVector>,
 }
 
 impl Change {
-    /// A change that somebody may not have seen.
+    /// A change that some node may not have seen.
     pub fn new(version: RowVersion, before: TablePolicy, after: TablePolicy) -> Self {
         Self { version, before, after, unseen_through: None }
     }
 }
 
-/// The changes of one table's policy that a write may still come without.
+/// The changes of one table's policy that a future write may not have seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Epochs {
-    /// The policy before the earliest of them, if an earlier one was forgotten.
+    /// The policy before the earliest retained change, if an earlier change was pruned.
     base: Option<TablePolicy>,
     /// The earliest first.
     changes: Vec<Change>,
@@ -43,33 +43,33 @@ pub struct Epochs {
 /// The result of resolving all writes to a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyDecision {
-    /// They are of a time before any change, when the latest write won and nobody noted them: that is told by the row
-    /// that is here.
+    /// The writes predate every change, when last write wins applied and writes were not recorded. The local row holds
+    /// the result.
     Plain,
-    /// By this policy.
+    /// The result under this policy.
     By(TablePolicy, Outcome),
 }
 
 impl Epochs {
-    /// The policy was changed; told twice, it is one change.
+    /// Records a policy change. Recording it again has no effect.
     pub fn changed(&mut self, change: Change) {
         if let Err(at) = self.changes.binary_search_by_key(&change.version, |known| known.version) {
             self.changes.insert(at, change);
         }
     }
 
-    /// Whether no change is remembered: then one policy is everybody's.
+    /// Whether no change is retained, which means that all nodes have the same policy.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// The first of the changes of an origin that are remembered.
+    /// The first retained change of an origin.
     pub fn first_of(&self, origin: NodeId) -> Option<Lsn> {
         let of_origin = self.changes.iter().filter(|change| change.version.origin == origin);
         of_origin.map(|change| change.version.lsn).min()
     }
 
-    /// How many changes, in their order, lead to the one that the writer had seen: 0 if it had seen none.
+    /// The number of changes up to the latest one that the writer had seen; 0 if it had seen none.
     fn epoch(&self, write: &Write<'_>) -> usize {
         let seen = self.changes.iter().rposition(|change| write.covers(change.version));
         seen.map_or(0, |at| at + 1)
@@ -85,7 +85,7 @@ impl Epochs {
         }
     }
 
-    /// Settles as [`settle`] does, where `now` is the policy that the table has if no change is remembered.
+    /// Resolves writes like [`settle`]. `now` is the table's policy if no change is retained.
     pub fn settle(&self, now: &TablePolicy, writes: &[Write<'_>]) -> PolicyDecision {
         let latest = writes.iter().map(|write| self.epoch(write)).max().unwrap_or(0);
         let table = self.policy(latest, now);
@@ -100,9 +100,9 @@ impl Epochs {
         }
     }
 
-    /// Forgets a change when every transaction that had not seen it is stable itself. `now` is up to where transactions
-    /// of each origin are known: of those to come all have seen what is stable. Answers the last one that was
-    /// forgotten: a write that had not seen it counts nowhere beside one that had.
+    /// Prunes a change once every transaction that had not seen it is stable. `now` has the last known position of each
+    /// origin; all later transactions have seen the stable writes. Returns the last pruned change: a write that had not
+    /// seen it never counts against a write that had.
     pub fn forget(&mut self, stable: &VersionVector, now: &VersionVector) -> Option<RowVersion> {
         let is_past = |change: &Change| {
             let unseen = change.unseen_through.as_ref();

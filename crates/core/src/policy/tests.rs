@@ -52,7 +52,7 @@ pub(super) fn node(number: u16) -> NodeId {
     NodeId::new(number).unwrap()
 }
 
-/// A user's function: the larger of each column; a deleted row gives way.
+/// A user-defined function: the larger value of each column; a deleted row loses.
 fn larger(first: Row, second: Row) -> Row {
     match (first, second) {
         (Some(first), Some(second)) => {
@@ -91,7 +91,7 @@ pub(super) fn defined(rules: &Rules, known: &[&Written]) -> Row {
             latest.row?;
             Some(std::array::from_fn(|column| {
                 let changes = |write: &&&Written| write.changed.contains(&(column as u16));
-                // What was there before all of them is as the latest found it.
+                // The state before all of these writes is the one that the latest write found.
                 known.iter().rfind(changes).unwrap_or(&latest).row.unwrap()[column]
             }))
         }
@@ -99,7 +99,7 @@ pub(super) fn defined(rules: &Rules, known: &[&Written]) -> Row {
     }
 }
 
-/// The row that an outcome tells of, made of what these writes left.
+/// The row that an outcome describes, built from the rows of these writes.
 pub(super) fn made(outcome: &Outcome, known: &[&Written]) -> Row {
     let of = |version: &RowVersion| *known.iter().find(|write| write.version == *version).unwrap();
     match outcome {
@@ -133,7 +133,7 @@ pub(super) enum Statement {
 pub(super) const STATEMENTS: [Statement; 4] =
     [Statement::Insert, Statement::Update(0), Statement::Update(1), Statement::Delete];
 
-/// The writes of a history that `vector` and its own earlier ones stand for, earliest first.
+/// The writes of a history that `vector` covers, plus the origin's own earlier writes, earliest first.
 pub(super) fn known_to<'h>(
     history: &'h [Written],
     origin: NodeId,
@@ -166,7 +166,7 @@ fn longer(
     Some(longer)
 }
 
-/// The next write of a history, where the row was as `before`; nothing if the statement would do nothing.
+/// The next write of a history, given the old row `before`; `None` if the statement would have no effect.
 pub(super) fn next(
     history: &[Written],
     before: Row,
@@ -236,21 +236,21 @@ pub(super) fn vectors(history: &[Written], origin: NodeId) -> Vec<VersionVector>
     vectors
 }
 
-/// What is made of these writes, in whatever order they are told.
+/// The result of these writes, regardless of the order in which they are recorded.
 fn settled(rules: &Rules, known: &[&Written]) -> Row {
     let writes: Vec<_> = known.iter().rev().map(|write| write.write()).collect();
     let outcome = settle(&rules.policy, rules.sums, &writes);
     outcome.and_then(|outcome| made(&outcome, known))
 }
 
-/// All that a node without writes of its own may know of a history, one after another.
+/// Every subset of a history that a node without local writes can know.
 fn all_known(history: &[Written]) -> Vec<VersionVector> {
     let mut all = vectors(history, node(4));
     all.dedup();
     all
 }
 
-/// Whatever a node knows of the history, its row is as the definition says. Answers how many rows were looked at.
+/// Checks the row against the definition for every subset that a node can know. Returns the number of rows checked.
 fn every_set_is_as_defined(rules: &Rules, history: &[Written]) -> usize {
     let all = all_known(history);
     for vector in &all {
@@ -262,7 +262,7 @@ fn every_set_is_as_defined(rules: &Rules, history: &[Written]) -> usize {
 }
 
 #[test]
-fn every_row_of_every_small_history_is_as_the_policy_is_defined() {
+fn every_row_of_every_small_history_matches_the_policy_definition() {
     for rules in rules() {
         let (mut histories, mut rows) = (vec![Vec::new()], 0);
         for _ in 0..4 {
@@ -273,7 +273,7 @@ fn every_row_of_every_small_history_is_as_the_policy_is_defined() {
     }
 }
 
-/// What every write that a node with this vector does not know has seen of what it knows.
+/// The part of this vector that every write outside the vector has seen.
 fn seen_by_others(history: &[Written], applied: &VersionVector) -> VersionVector {
     let unknown = |write: &&Written| applied.get(write.version.origin) < write.version.lsn;
     let mut seen = applied.clone();
@@ -287,8 +287,8 @@ fn seen_by_others(history: &[Written], applied: &VersionVector) -> VersionVector
     seen
 }
 
-/// A node that has applied a part of the history, and knows of all of it or of no more, forgets what it may; with
-/// whatever comes afterwards, its row is as if it had not. Answers how many writes were forgotten of rows with others.
+/// Checks that pruning on a node that has applied part of the history, and knows all of it or only that part, never
+/// changes the later row. Returns how many writes were pruned from rows that have other writes.
 fn what_is_forgotten_is_not_missed(rules: &Rules, history: &[Written]) -> usize {
     let mut forgotten = 0;
     let all = all_known(history);
@@ -318,7 +318,7 @@ fn what_is_forgotten_is_not_missed(rules: &Rules, history: &[Written]) -> usize 
 }
 
 #[test]
-fn what_is_forgotten_does_not_change_what_a_row_becomes() {
+fn pruning_does_not_change_the_resolved_row() {
     for rules in rules() {
         let (mut histories, mut forgotten) = (vec![Vec::new()], 0);
         for length in 1..=4 {
@@ -351,7 +351,7 @@ fn all_choices() -> impl Strategy<Value = Vec<(u16, prop::sample::Index, usize)>
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
-    fn every_row_of_longer_histories_is_as_the_policy_is_defined(choices in all_choices()) {
+    fn every_row_of_longer_histories_matches_the_policy_definition(choices in all_choices()) {
         for rules in rules() {
             let history = chosen(&rules, &choices);
             every_set_is_as_defined(&rules, &history);
@@ -379,7 +379,7 @@ proptest! {
     }
 
     #[test]
-    fn texts_of_policies_round_trip(
+    fn policies_round_trip_through_text_and_json(
         name in "[a-z_.\"() ]{1,12}", columns in prop::collection::btree_set(".{1,8}", 0..4),
     ) {
         let function = Policy::Function(name.trim().to_owned());
@@ -392,7 +392,7 @@ proptest! {
 }
 
 #[test]
-fn texts_are_read_as_they_are_written() {
+fn policies_are_parsed_and_formatted() {
     let cases = [
         ("last_write_wins", Policy::LastWriteWins),
         ("first_write_wins", Policy::FirstWriteWins),
@@ -412,7 +412,7 @@ fn texts_are_read_as_they_are_written() {
 }
 
 #[test]
-fn what_is_no_policy_is_refused() {
+fn invalid_policies_are_rejected() {
     let cases = [
         "",
         "latest",

@@ -11,7 +11,7 @@ const RUN_ROUNDS_MAX: i64 = 4;
 /// The first and the last value that a node may generate without intervention.
 pub type Run = (i64, i64);
 
-/// Who may use which share.
+/// The nodes among which the shares are allocated.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     /// The local node.
@@ -59,7 +59,7 @@ pub struct Reservation {
     pub claimed: bool,
 }
 
-/// What is to be done with the sequence.
+/// The actions to take for the sequence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The arguments of `setval()`, if the sequence has to move.

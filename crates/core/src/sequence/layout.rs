@@ -2,16 +2,16 @@
 
 use crate::ids::NodeId;
 
-/// The shares into which the numbers are dealt, by default: as many as a cluster can have nodes.
+/// The default number of shares into which values are divided: the maximum number of nodes in a cluster.
 pub const SHARES: u16 = NodeId::SLOTS;
 
-/// Numbers of a block, at most.
+/// The maximum number of values in a block.
 const BLOCK_MAX: i128 = 65_536;
 
-/// Blocks that each share must have, or the sequence is too short to be dealt out.
+/// The minimum number of blocks per share. A shorter sequence cannot be divided.
 const ROUNDS_MIN: i128 = 4;
 
-/// Numbers of a block, at least.
+/// The minimum number of values in a block.
 const BLOCK_MIN: i128 = 8;
 
 /// A sequence with fewer rounds of blocks is short.
@@ -36,15 +36,15 @@ pub struct Definition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     pub(super) definition: Definition,
-    /// Numbers of a block.
+    /// The number of values in a block.
     length: i128,
     pub(super) shares: i64,
     pub(super) creator: NodeId,
 }
 
 impl Layout {
-    /// The blocks of a sequence, or `None` if it cannot be dealt out: it cycles, so its numbers come again anyway, or
-    /// it is too short.
+    /// The blocks of a sequence, or `None` if it cannot be divided: it is too short, or it cycles and so repeats its
+    /// values anyway.
     pub fn new(definition: Definition, shares: u16, creator: NodeId) -> Option<Self> {
         let Definition { start, increment, min, max, cycle } = definition;
         let end = if increment > 0 { max } else { min };
@@ -55,10 +55,9 @@ impl Layout {
         fits.then_some(Self { definition, length, shares: i64::from(shares), creator })
     }
 
-    /// The place of a node's share in every round.
+    /// The position of a node's share in each round.
     pub fn share(&self, node: NodeId) -> i64 {
-        // From the end of the round backwards: behind the first blocks there is room that no member of a small
-        // cluster has.
+        // Count backward from the end of the round, so that in a small cluster unused shares follow the first blocks.
         let node = i64::from(node.slot());
         let creator = i64::from(self.creator.slot());
         match node {
@@ -68,7 +67,7 @@ impl Layout {
         }
     }
 
-    /// The block in which a number stands.
+    /// The block that contains a value.
     pub fn block_of(&self, number: i64) -> i64 {
         let way = i128::from(number) - i128::from(self.definition.start);
         let step = i128::from(self.definition.increment);
@@ -76,7 +75,7 @@ impl Layout {
         i64::try_from(ordinal.div_euclid(self.length)).unwrap_or(i64::MAX)
     }
 
-    /// The first number of a block; `None` beyond the end of the sequence.
+    /// The first value of a block; `None` beyond the end of the sequence.
     pub fn first(&self, block: i64) -> Option<i64> {
         let step = i128::from(self.definition.increment) * self.length;
         let first = i128::from(self.definition.start) + i128::from(block) * step;
@@ -84,7 +83,7 @@ impl Layout {
         i64::try_from(first).ok().filter(within)
     }
 
-    /// The last number of a block, or of the sequence.
+    /// The last value of a block, or of the sequence.
     pub(super) fn last(&self, block: i64) -> i64 {
         let step = i128::from(self.definition.increment) * self.length;
         let next = i128::from(self.definition.start) + (i128::from(block) + 1) * step;
@@ -120,7 +119,7 @@ impl Layout {
         value.saturating_sub(self.definition.increment)
     }
 
-    /// Whether a sequence comes to `number` after `other`.
+    /// Whether `number` comes after `other` in the sequence.
     pub fn is_past(&self, number: i64, other: i64) -> bool {
         (i128::from(number) - i128::from(other)) * i128::from(self.definition.increment.signum())
             > 0

@@ -18,7 +18,7 @@ fn definition(start: i64, increment: i64, max: i64) -> Definition {
 }
 
 #[test]
-fn what_cannot_be_dealt_out_is_left_alone() {
+fn cycling_and_short_sequences_have_no_layout() {
     let of = |definition| Layout::new(definition, SHARES, node(1));
     assert!(of(definition(1, 1, 200)).is_none());
     assert!(of(Definition { cycle: true, ..definition(1, 1, i64::MAX) }).is_none());
@@ -28,7 +28,7 @@ fn what_cannot_be_dealt_out_is_left_alone() {
 }
 
 #[test]
-fn every_node_has_a_share_of_its_own() {
+fn every_node_has_a_distinct_share() {
     for creator in 1..=SHARES {
         let layout = Layout::new(definition(1, 1, i64::MAX), SHARES, node(creator)).unwrap();
         let shares: BTreeSet<i64> = (1..=SHARES).map(|number| layout.share(node(number))).collect();
@@ -38,7 +38,7 @@ fn every_node_has_a_share_of_its_own() {
 }
 
 #[test]
-fn a_creator_that_is_not_the_primary_counts_from_the_start() {
+fn a_creator_that_is_not_the_primary_starts_at_the_first_value() {
     let mut simulation = Simulation::new(1, i32::MAX.into(), false);
     (simulation.primary, simulation.nodes[0].run) = (Some(2), None);
     simulation.check_all();
@@ -195,7 +195,7 @@ fn a_node_without_a_block_above_an_import_returns_nothing() {
 }
 
 #[test]
-fn nodes_stay_apart_when_the_type_is_widened() {
+fn values_remain_unique_when_the_type_is_widened() {
     let mut simulation = Simulation::new(1, 32_767, false);
     simulation.draw(2, 5);
     simulation.layout = Simulation::new(1, i64::MAX, false).layout;

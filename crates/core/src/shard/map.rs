@@ -30,7 +30,7 @@ pub struct ShardMap {
     pub balanced_for: BTreeSet<NodeId>,
 }
 
-/// A planned move. Until it has finished, `from` votes for the shards, and no node commits to them by itself.
+/// A planned move. Until it has finished, `from` votes for the shards, and no node commits to them without a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
     /// The shards. If there are none, the transfer only ends the term of a node without shards.

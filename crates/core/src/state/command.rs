@@ -16,13 +16,13 @@ use crate::two_phase::Proposal;
 /// A change of the cluster's intent. Proposed through Raft, applied by [`super::ClusterState::apply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// A node joins, or tells what has changed about it (it does so at every start).
+    /// A node joins, or reports its changed properties (at every start).
     RegisterMember {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
         /// The identity of its data.
         uuid: String,
-        /// The life of its data.
+        /// The incarnation of its data.
         incarnation: Incarnation,
         /// Where it listens.
         addresses: Addresses,
@@ -31,28 +31,27 @@ pub enum Command {
         /// Its `server_version_num`; zero when not yet known.
         postgres_version: u32,
     },
-    /// A node's data is about to be copied: a new node under a number that was never used, or another life of a known
-    /// one.
+    /// A node's data is about to be copied: a new node with an unused ID, or a new incarnation of a known node.
     AdmitMember {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
         /// The identity of its data.
         uuid: String,
-        /// The life that the copy begins.
+        /// The incarnation that the copy starts.
         incarnation: Incarnation,
         /// Where it will listen.
         addresses: Addresses,
     },
-    /// A node is to be removed: it serves nobody from now on.
+    /// A node is to be removed, and stops serving clients.
     DismissMember {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
     },
     /// Ownership of the write endpoint goes to a node.
     SetPrimary {
         /// The new primary.
         node: NodeId,
-        /// The epoch that the proposer decided upon; if it has passed, the decision is stale and is refused.
+        /// The epoch that the proposer knew. If it has passed, the command is refused as stale.
         expected: Epoch,
     },
     /// Like [`Command::SetPrimary`], for an automatic switchover. Starts a [`crate::switchover::Cooldown`].
@@ -64,26 +63,26 @@ pub enum Command {
         /// The time on the proposer's clock.
         at: crate::time::Timestamp,
     },
-    /// A node leaves for good; its number is not given away again.
+    /// Removes a node permanently; its ID is never reused.
     RemoveMember {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
     },
-    /// All members have said that they can do so much; an agent that cannot is refused from now on.
+    /// All members have reported support for this level. Agents that lack it are refused from now on.
     RaiseLevel {
         /// The new level.
         level: Level,
     },
-    /// Automatic failover is switched off or on.
+    /// Pauses or resumes automatic failover.
     Pause {
-        /// Off.
+        /// True to pause.
         paused: bool,
     },
-    /// A node is taken out of service, or put back.
+    /// Takes a node out of service, or returns it to service.
     SetMaintenance {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
-        /// How; `None` puts it back.
+        /// The maintenance mode; `None` returns the node to service.
         maintenance: Option<Maintenance>,
     },
     /// The primary begins to take writes, and ends the term of the previous primary.
@@ -114,12 +113,12 @@ pub enum Command {
     },
     /// A node becomes the slot node, unless there is one.
     ClaimSlots {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
     },
-    /// A node has no slots of clients any more. If it is the slot node, the cluster has none afterwards.
+    /// A node no longer has client slots. If it is the slot node, the cluster has no slot node afterward.
     ReleaseSlots {
-        /// Its number.
+        /// The node ID.
         node: NodeId,
     },
     /// A term is no longer needed.
@@ -187,7 +186,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// What an agent must be able to do to read it from the log.
+    /// The protocol level that an agent needs to read this command from the log.
     pub fn level(&self) -> Level {
         match self {
             Self::RegisterMember { node, .. } | Self::AdmitMember { node, .. }
@@ -220,7 +219,7 @@ impl Command {
 pub enum Outcome {
     /// The state has changed.
     Applied,
-    /// The state was already as the command wants it.
+    /// The state was already as requested.
     Unchanged,
     /// The command is not allowed; the state has not changed.
     Refused(Refusal),

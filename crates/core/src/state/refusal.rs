@@ -10,13 +10,13 @@ pub enum Refusal {
     /// A change of a job was refused.
     #[error(transparent)]
     Job(crate::job::Refusal),
-    /// Another uuid under a known number: the node's data was wiped, or it is a copy under a wrong number.
+    /// A different UUID for a known node ID: the node's data was wiped, or it is a copy with the wrong ID.
     #[error(
         "node {node} is registered with identity {known}, not {got}: its data was wiped or belongs to another node. \
          The cluster is unchanged. Restore the node's identity.json and data, or give the new node an unused node ID"
     )]
     OtherIdentity {
-        /// The number.
+        /// The node ID.
         node: NodeId,
         /// The uuid that the cluster knows.
         known: String,
@@ -29,56 +29,56 @@ pub enum Refusal {
          cluster is unchanged. Restore the previous data directory, or reseed the node, which starts a new incarnation"
     )]
     OtherServer {
-        /// The number.
+        /// The node ID.
         node: NodeId,
         /// The system identifier that the cluster knows.
         known: String,
         /// The system identifier that was offered.
         got: String,
     },
-    /// An earlier life of the node's data, such as an old copy of it.
+    /// An earlier incarnation of the node's data, such as an old copy.
     #[error(
         "node {node} is registered with incarnation {known}, but has the earlier incarnation {got}: its data is an old \
          copy. The cluster is unchanged. Reseed the node"
     )]
     OldIncarnation {
-        /// The number.
+        /// The node ID.
         node: NodeId,
         /// The incarnation that the cluster knows.
         known: Incarnation,
         /// The incarnation that was offered.
         got: Incarnation,
     },
-    /// A life that does not follow the known one.
+    /// The incarnation is not the successor of the known one.
     #[error(
         "node {node} is registered with incarnation {known}, so its next incarnation must be {expected}, not {got}. \
          Nothing was changed. Check the member list and try again"
     )]
     NotTheNextIncarnation {
-        /// The number.
+        /// The node ID.
         node: NodeId,
         /// The incarnation that the cluster knows.
         known: Incarnation,
-        /// The one that a copy begins.
+        /// The incarnation that a copy would start.
         expected: Incarnation,
-        /// The one that was offered.
+        /// The incarnation that was offered.
         got: Incarnation,
     },
-    /// The decision was made upon an epoch that is not the current one.
+    /// The decision was based on a stale epoch.
     #[error(
         "the primary was chosen in epoch {expected}, but the cluster is in epoch {current}, so the choice is stale. \
          Nothing was changed. Check the current primary and try again"
     )]
     StaleEpoch {
-        /// The epoch upon which the proposer decided.
+        /// The epoch that the proposer knew.
         expected: Epoch,
-        /// The cluster's.
+        /// The cluster's current epoch.
         current: Epoch,
     },
-    /// No node with this number ever registered.
+    /// No node with this ID ever registered.
     #[error("node {node} is not registered. Nothing was changed. Start its agent first")]
     UnknownMember {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
     /// The node is being copied or about to be removed.
@@ -86,15 +86,15 @@ pub enum Refusal {
         "node {node} is joining or leaving. Nothing was changed. Wait until that operation has finished"
     )]
     NotActive {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
-    /// The node was removed for good.
+    /// The node was removed permanently.
     #[error(
         "node {node} was removed from the cluster. Nothing was changed. Join with an unused node ID"
     )]
     RemovedMember {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
     /// Every slot belongs to a member.
@@ -141,15 +141,15 @@ pub enum Refusal {
         "node {node} is fenced. Nothing was changed. Run `synapsedb node resume {node}` to return it to service"
     )]
     Fenced {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
-    /// The endpoints must lead somewhere.
+    /// The endpoints need at least one node to route to.
     #[error(
         "node {node} is the last node in service. Nothing was changed. Resume another node first"
     )]
     LastInService {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
     /// The only active node cannot be removed.
@@ -157,7 +157,7 @@ pub enum Refusal {
         "node {node} is the last active member. Nothing was changed. Shut down the cluster instead"
     )]
     LastMember {
-        /// The number.
+        /// The node ID.
         node: NodeId,
     },
 }

@@ -34,7 +34,7 @@ fn refuse(state: &mut ClusterState, command: &Command) -> Refusal {
 }
 
 #[test]
-fn registering_again_changes_nothing_and_new_addresses_are_taken() {
+fn registration_is_idempotent_and_updates_addresses() {
     let mut state = two_members();
     assert_eq!(state.apply(&register(1, "a", 1, "71")), Outcome::Unchanged);
     assert_eq!(state.apply(&register(1, "a", 1, "")), Outcome::Unchanged);
@@ -47,7 +47,7 @@ fn registering_again_changes_nothing_and_new_addresses_are_taken() {
 }
 
 #[test]
-fn another_identity_server_or_life_under_a_known_number_is_refused() {
+fn registration_rejects_a_different_identity_or_server_and_an_old_incarnation() {
     let mut state = two_members();
     assert_eq!(state.apply(&register(1, "a", 2, "73")), Outcome::Applied);
     assert!(matches!(
@@ -65,7 +65,7 @@ fn another_identity_server_or_life_under_a_known_number_is_refused() {
 }
 
 #[test]
-fn ownership_moves_once_per_epoch() {
+fn the_primary_changes_once_per_epoch() {
     let mut state = two_members();
     let set = |number, epoch| Command::SetPrimary { node: node(number), expected: Epoch(epoch) };
     assert_eq!(state.apply(&set(1, 0)), Outcome::Applied);
@@ -103,7 +103,7 @@ fn a_new_member_joins_before_it_is_active() {
 }
 
 #[test]
-fn another_life_follows_the_known_one() {
+fn admission_requires_the_next_incarnation() {
     let mut state = two_members();
     state.apply(&Command::SetPrimary { node: node(2), expected: Epoch(0) });
     assert!(matches!(refuse(&mut state, &admit(2, "b", 1)), Refusal::NotTheNextIncarnation { .. }));
@@ -114,7 +114,7 @@ fn another_life_follows_the_known_one() {
         refuse(&mut state, &register(2, "b", 1, "72")),
         Refusal::OldIncarnation { .. }
     ));
-    // A copy that failed is begun again.
+    // A failed copy can be restarted.
     assert_eq!(state.apply(&admit(2, "b", 2)), Outcome::Unchanged);
     assert_eq!(state.apply(&admit(2, "b", 3)), Outcome::Applied);
     assert_eq!(state.apply(&register(2, "b", 3, "79")), Outcome::Applied);
@@ -122,7 +122,7 @@ fn another_life_follows_the_known_one() {
 }
 
 #[test]
-fn the_last_active_member_is_neither_copied_nor_dismissed() {
+fn the_last_active_member_cannot_be_reseeded_or_dismissed() {
     let mut state = two_members();
     assert_eq!(state.apply(&Command::DismissMember { node: node(2) }), Outcome::Applied);
     for command in [admit(1, "a", 2), Command::DismissMember { node: node(1) }] {
@@ -131,7 +131,7 @@ fn the_last_active_member_is_neither_copied_nor_dismissed() {
 }
 
 #[test]
-fn a_dismissed_member_stays_so_until_it_is_removed() {
+fn a_dismissed_member_cannot_become_active_again() {
     let mut state = two_members();
     state.apply(&Command::SetPrimary { node: node(2), expected: Epoch(0) });
     let dismiss = Command::DismissMember { node: node(2) };
@@ -146,7 +146,7 @@ fn a_dismissed_member_stays_so_until_it_is_removed() {
 }
 
 #[test]
-fn a_removed_member_owns_nothing_and_never_returns() {
+fn a_removed_member_loses_the_primary_role_and_cannot_rejoin() {
     let mut state = two_members();
     state.apply(&Command::SetPrimary { node: node(2), expected: Epoch(0) });
     let remove = |number| Command::RemoveMember { node: node(number) };
@@ -164,7 +164,7 @@ fn a_removed_member_owns_nothing_and_never_returns() {
 }
 
 #[test]
-fn json_round_trips_and_no_number_out_of_range_is_read() {
+fn json_round_trips_and_rejects_out_of_range_node_ids() {
     let state = two_members();
     let json = serde_json::to_string(&state).unwrap();
     assert_eq!(serde_json::from_str::<ClusterState>(&json).unwrap(), state);

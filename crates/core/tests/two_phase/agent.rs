@@ -17,7 +17,7 @@ use crate::scenario::Rule;
 use crate::server::copies;
 use crate::world::{Statement, Violation, World, bit, has};
 
-/// The clock of a transaction's coordinator. It stands still, so that equivalent states are equal.
+/// The clock of a transaction's coordinator. It is constant, so that equivalent states are equal.
 pub fn clock(write: usize) -> Timestamp {
     Timestamp(10 + write as i64)
 }

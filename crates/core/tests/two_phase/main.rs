@@ -56,7 +56,7 @@ fn one_rival_wins_with_a_node_down() {
 }
 
 #[test]
-fn rivals_that_ask_one_voter_first() {
+fn invariants_hold_for_rivals_that_ask_one_voter_first() {
     for preferred in [&[B, A], &[B, C], &[C, A], &[C, C]] {
         check(Scenario { preferred, slow_raft: true, slow_statements: true, ..RIVALS });
         check(Scenario { preferred, faults: &[Crash, Loss], ..LOSSY_RIVALS });
@@ -64,32 +64,32 @@ fn rivals_that_ask_one_voter_first() {
 }
 
 #[test]
-fn rivals_with_early_timeout_and_crash() {
+fn invariants_hold_for_rivals_with_early_timeout_and_crash() {
     check(Scenario { early_timeouts: 1, faults: &[Crash], ..LOSSY_RIVALS });
 }
 
 #[test]
-fn rivals_with_early_timeout_and_lost_node() {
+fn invariants_hold_for_rivals_with_early_timeout_and_lost_node() {
     check(Scenario { early_timeouts: 1, faults: &[Loss], ..LOSSY_RIVALS });
 }
 
 #[test]
-fn rivals_with_slow_statements_and_fault() {
+fn invariants_hold_for_rivals_with_slow_statements_and_fault() {
     check(Scenario { slow_statements: true, faults: &[Crash, Loss], ..LOSSY_RIVALS });
 }
 
 #[test]
-fn rivals_with_pruning_and_fault() {
+fn invariants_hold_for_rivals_with_pruning_and_fault() {
     check(Scenario { pruning: true, faults: &[Crash, Loss], ..LOSSY_RIVALS });
 }
 
 #[test]
-fn rivals_with_slow_raft() {
+fn invariants_hold_for_rivals_with_slow_raft() {
     check(Scenario { slow_raft: true, ..LOSSY_RIVALS });
 }
 
 #[test]
-fn rivals_in_scope_all_with_fault() {
+fn invariants_hold_for_rivals_in_scope_all_with_fault() {
     check(Scenario {
         scope: Scope::All,
         early_timeouts: 1,
@@ -99,7 +99,7 @@ fn rivals_in_scope_all_with_fault() {
 }
 
 #[test]
-fn rivals_with_local_update() {
+fn invariants_hold_for_rivals_with_local_update() {
     check(Scenario { local_writers: &[A, B, C], ..LOSSY_RIVALS });
 }
 
@@ -115,17 +115,17 @@ fn rivals_share_a_low_water_mark() {
 }
 
 #[test]
-fn single_transaction_with_all_delays_and_fault() {
+fn invariants_hold_for_one_transaction_with_all_delays_and_fault() {
     check(Scenario { early_timeouts: 2, faults: &[Crash, Loss], ..SLOW });
 }
 
 #[test]
-fn keyless_insert_with_all_delays_and_fault() {
+fn invariants_hold_for_keyless_insert_with_all_delays_and_fault() {
     check(Scenario { updates_row: false, faults: &[Crash, Loss], ..SLOW });
 }
 
 #[test]
-fn local_update_with_fault() {
+fn invariants_hold_for_local_update_with_fault() {
     check(Scenario {
         local_writers: &[A, B],
         faults: &[Crash, Loss],

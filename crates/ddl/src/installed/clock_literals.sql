@@ -13,7 +13,7 @@ language plpgsql set search_path = pg_catalog, pg_temp set datestyle = iso
 set enable_seqscan = off set jit = off set plan_cache_mode = force_generic_plan as $written$
 begin
     return query with written as materialized (
-        select target, e.*, e.expression ~ ':consttype (108[23]|111[45]|118[2-5]|1266|1270|390[89]|391[0-3]|453[345]) ' as is_timed
+        select target, e.*, synapsedb.tree_has_time_constant(e.expression) as is_timed
         from unnest(synapsedb.with_descendants(array(select objid from pg_event_trigger_ddl_commands()))) target,
             synapsedb.stored_expressions(target) e
         where synapsedb.is_own_xid(e.writer) and not exists (select from pg_class where oid = target and relpersistence = 't'))

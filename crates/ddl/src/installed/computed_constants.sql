@@ -33,7 +33,7 @@ begin
             and (select relkind = 'r' and relpersistence = 'p' from pg_class where oid = c.relation)
             and case when c.expression is null then a.atthasmissing
                 -- The stored default is not the one that was evaluated if a later subcommand has replaced it.
-                else c.expression ~ '[{](?!CONST |FUNCEXPR |OPEXPR |RELABELTYPE |ARRAY(EXPR)? |COERCETODOMAIN )'
+                else not synapsedb.tree_has_only_nodes(c.expression, 'CONST|FUNCEXPR|OPEXPR|RELABELTYPE|ARRAY(EXPR)?|COERCETODOMAIN')
                     or not synapsedb.has_only_immutable_calls(c.expression)
                     or tag <> 'ALTER TYPE' and (octet_length(source) > 10000 or source ~* 'set.*default'
                         or synapsedb.has_clock_literal(source)) end

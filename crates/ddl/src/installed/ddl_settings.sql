@@ -34,7 +34,7 @@ begin
                         and d.refclassid = 'pg_class'::regclass and d.refobjid >= 16384
                 union all
                 -- By name, because PostgreSQL records no dependencies for the text of a function.
-                select 'pg_proc'::regclass, p.oid, coalesce(pg_get_function_sqlbody(p.oid), p.prosrc)
+                select 'pg_proc'::regclass, p.oid, synapsedb.routine_source(p.oid, p.prosrc)
                     from (select distinct word[1] from regexp_matches(u.definition, '(\w+)"?\s*\(', 'g') word) called
                     join pg_proc p on p.proname = any (array[called.word, lower(called.word)]::name[])
                     where p.oid >= 16384 and p.pronamespace <> 'synapsedb'::regnamespace

@@ -216,6 +216,57 @@ begin
 end
 $rename$;
 
+-- Renames the roles that other nodes have renamed.
+create or replace function synapsedb.apply_role_renames() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $apply$
+declare
+    it record;
+begin
+    for it in
+        select g.former_name, g.name from synapsedb.global_object g
+        join synapsedb.global_agreed a on (a.kind, a.name) = ('role', g.former_name)
+        join pg_roles r on r.oid = a.object and r.rolname = g.former_name
+        where g.kind = 'role' and not exists (select from pg_roles where rolname = g.name)
+    loop
+        execute format('alter role %I rename to %I', it.former_name, it.name);
+        perform synapsedb.rename_role(it.former_name, it.name, false);
+    end loop;
+end
+$apply$;
+
+-- Publishes the new names of the roles that were renamed on this node.
+create or replace function synapsedb.publish_role_renames() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $publish$
+declare
+    it record;
+begin
+    for it in
+        select a.name as former_name, r.rolname as name from synapsedb.global_agreed a
+        join pg_roles r on r.oid = a.object and r.rolname <> a.name
+        where a.kind = 'role' and not exists (select from synapsedb.global_object g where (g.kind, g.name) = ('role', r.rolname))
+    loop
+        perform synapsedb.rename_role(it.former_name, it.name, true);
+    end loop;
+    if found then
+        perform synapsedb.publish_altered_large_objects();
+    end if;
+end
+$publish$;
+
+-- Makes the local definition of an object the cluster's. A null definition means that the object was dropped.
+create or replace function synapsedb.publish_global(kind text, name text, definition jsonb, object oid) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $publish$
+begin
+    if definition is null then
+        delete from synapsedb.global_object g where g.kind = publish_global.kind and g.name = publish_global.name;
+    else
+        insert into synapsedb.global_object (kind, name, definition) values (kind, name, definition)
+            on conflict on constraint global_object_pkey do update set definition = excluded.definition;
+    end if;
+    perform synapsedb.agree_global(kind, name, definition, definition, object);
+end
+$publish$;
+
 -- Reconciles the catalogs with the cluster: publishes local changes and applies remote ones. Returns the statements
 -- that the agent must run because PostgreSQL forbids them in functions, and the failures, which are retried.
 create or replace function synapsedb.settle_globals(tells boolean, does boolean)
@@ -237,27 +288,10 @@ begin
     -- deadlock.
     perform pg_advisory_xact_lock(7305802114);
     if does then
-        for it in
-            select g.former_name, g.name from synapsedb.global_object g
-            join synapsedb.global_agreed a on (a.kind, a.name) = ('role', g.former_name)
-            join pg_roles r on r.oid = a.object and r.rolname = g.former_name
-            where g.kind = 'role' and not exists (select from pg_roles where rolname = g.name)
-        loop
-            execute format('alter role %I rename to %I', it.former_name, it.name);
-            perform synapsedb.rename_role(it.former_name, it.name, false);
-        end loop;
+        perform synapsedb.apply_role_renames();
     end if;
     if tells then
-        for it in
-            select a.name as former_name, r.rolname as name from synapsedb.global_agreed a
-            join pg_roles r on r.oid = a.object and r.rolname <> a.name
-            where a.kind = 'role' and not exists (select from synapsedb.global_object g where (g.kind, g.name) = ('role', r.rolname))
-        loop
-            perform synapsedb.rename_role(it.former_name, it.name, true);
-        end loop;
-        if found then
-            perform synapsedb.publish_altered_large_objects();
-        end if;
+        perform synapsedb.publish_role_renames();
     end if;
     for it in
         with here as materialized (select * from synapsedb.globals_now())
@@ -275,13 +309,7 @@ begin
             perform synapsedb.note_tablespace(it.name);
         elsif it.now is distinct from it.here then
             continue when not tells;
-            if it.now is null then
-                delete from synapsedb.global_object g where g.kind = it.kind and g.name = it.name;
-            else
-                insert into synapsedb.global_object as g (kind, name, definition) values (it.kind, it.name, it.now)
-                    on conflict on constraint global_object_pkey do update set definition = excluded.definition;
-            end if;
-            perform synapsedb.agree_global(it.kind, it.name, it.now, it.now, it.object);
+            perform synapsedb.publish_global(it.kind, it.name, it.now, it.object);
         elsif not does then
             continue;
         elsif it.kind = 'tablespace' and (it.now is null or it.wanted is null) then
@@ -389,6 +417,7 @@ revoke all on function synapsedb.globals_now(), synapsedb.globals_mark(), synaps
     synapsedb.global_statements(text, text, jsonb, jsonb), synapsedb.settle_globals(boolean, boolean),
     synapsedb.agree_globals(jsonb[]), synapsedb.agree_global(text, text, jsonb, jsonb, oid),
     synapsedb.note_tablespace(text), synapsedb.settle_globals_if_changed(boolean, boolean, boolean),
+    synapsedb.apply_role_renames(), synapsedb.publish_role_renames(), synapsedb.publish_global(text, text, jsonb, oid),
     synapsedb.rename_role(text, text, boolean), synapsedb.roles_mark(boolean) from public;
 
 -- REASSIGN OWNED fires no event trigger, so the owners in the catalogs are compared with this table. record_ddl()

@@ -9,10 +9,10 @@ create or replace function synapsedb.has_clock_literal(source text) returns bool
 create or replace function synapsedb.has_only_immutable_calls(expression text) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $calls$
 begin
-    return expression !~ ':varattno -|:(const|var)type (24|220[2-6]|4089|4096|4191) ' and not exists (
-        select from regexp_matches(expression, ':(?:op)?funcid ([0-9]+)', 'g') called
+    return not synapsedb.tree_uses_local_identifiers(expression) and not exists (
+        select from synapsedb.tree_calls(expression) called
         where (select p.provolatile = 'i' and (p.oid < 16384 or l.lanname in ('c', 'internal'))
-            from pg_proc p join pg_language l on l.oid = p.prolang where p.oid = called[1]::oid) is not true);
+            from pg_proc p join pg_language l on l.oid = p.prolang where p.oid = called.function) is not true);
 end
 $calls$;
 
@@ -136,7 +136,7 @@ language sql stable set search_path = pg_catalog, pg_temp set standard_conformin
     select case when name !~ '^\w{1,62}$' or source ~* 'u&"' then false
         -- A later subcommand can replace the default.
         else source !~* ('\m' || name || '\M"?\s*((set|drop|type)\M|--|/\*)') and (expression is null
-            or expression !~ '\{(?!CONST |FUNCEXPR |RELABELTYPE |ARRAYEXPR )' and not synapsedb.has_clock_literal(source)
+            or synapsedb.tree_has_only_nodes(expression, 'CONST|FUNCEXPR|RELABELTYPE|ARRAYEXPR') and not synapsedb.has_clock_literal(source)
                 and synapsedb.has_only_immutable_calls(expression)) end
 $constant$;
 

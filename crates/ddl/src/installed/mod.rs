@@ -39,6 +39,8 @@ pub const STATEMENT_COUNTS: Script =
     ("the counts of statements", include_str!("statement_counts.sql"));
 pub const EXTENSION_SCRIPTS: Script =
     ("the scripts of extensions", include_str!("extension_scripts.sql"));
+pub const DDL_INSPECTION: Script = ("the inspection of DDL", include_str!("ddl_inspection.sql"));
+pub const DDL_PAYLOAD: Script = ("the payloads of DDL", include_str!("ddl_payload.sql"));
 pub const CAPTURE: Script = ("the capture of DDL", include_str!("capture.sql"));
 pub const UPKEEP: Script = ("the maintenance of replica identities", include_str!("upkeep.sql"));
 pub const RUN_DDL: Script = ("the replay of DDL", include_str!("run_ddl.sql"));

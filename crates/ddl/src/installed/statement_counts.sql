@@ -1,5 +1,5 @@
--- Counts the statements of a query string that may contain RESET ALL. record_ddl() otherwise counts in parameters, which are faster
--- but would be reset.
+-- Counts the statements of a query string. The counts are kept in parameters, which are fast, or in a table if the query string may
+-- contain RESET ALL.
 
 -- One row for each statement. Rows are never updated, so a prepared transaction blocks no later one.
 create unlogged table if not exists synapsedb.counted_statement (pid integer not null, started timestamptz not null, counter text not null);
@@ -27,4 +27,28 @@ begin
 end
 $count$;
 
-revoke all on function synapsedb.count_statement(text, text) from public;
+-- Counts the statements with this tag that the query string has run so far, including the running one and those that are not
+-- replicated. `caller` is the call stack of the statement; empty if a client sent it.
+create or replace function synapsedb.statement_ordinal(tag text, source text, caller text) returns integer
+language plpgsql set search_path = pg_catalog, pg_temp as $ordinal$
+declare
+    seen constant text := case when caller = '' then extract(epoch from statement_timestamp())::text else md5(source) end;
+    counter text;
+    ordinal integer := 1;
+    noted text;
+begin
+    -- Each level of nesting has its own text.
+    counter := concat('synapsedb.n_', replace(tag, ' ', '_'), nullif(cardinality(string_to_array(caller, 'SQL statement "')), 0));
+    if split_part(current_setting(counter, true), '#', 1) = seen then
+        ordinal := split_part(current_setting(counter), '#', 2)::integer + 1;
+        noted := set_config(counter, seen || '#' || ordinal, false);
+    elsif source ~* 'reset[[:space:]]*(all|--|/[*])' then
+        ordinal := synapsedb.count_statement(counter || seen, source);
+    else
+        noted := set_config(counter, seen || '#1', false);
+    end if;
+    return ordinal;
+end
+$ordinal$;
+
+revoke all on function synapsedb.count_statement(text, text), synapsedb.statement_ordinal(text, text, text) from public;

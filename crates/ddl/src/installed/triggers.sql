@@ -1,8 +1,8 @@
 -- The event triggers. They also fire with session_replication_role = replica: upkeep and the notes of alterations are needed for DDL
 -- that is applied, and replica_role.sql decides what is captured.
-do $triggers$
-declare
-    name name;
+
+-- The capture of statements.
+do $capture$
 begin
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_capture') then
         create event trigger synapsedb_capture on ddl_command_end execute function synapsedb.client_capture_ddl();
@@ -27,6 +27,12 @@ begin
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_note_drop') then
         create event trigger synapsedb_note_drop on sql_drop execute function synapsedb.client_note_drop();
     end if;
+end
+$capture$;
+
+-- The maintenance of tables, definitions and large objects.
+do $upkeep$
+begin
     if exists (select from pg_event_trigger where evtname = 'synapsedb_upkeep' and ('DROP INDEX' = any (evttags)) is not true) then
         drop event trigger synapsedb_upkeep;
     end if;
@@ -77,6 +83,12 @@ begin
         create event trigger synapsedb_large_objects_start on ddl_command_start when tag in ('DROP OWNED')
             execute function synapsedb.capture_large_object_ddl();
     end if;
+end
+$upkeep$;
+
+-- The triggers that must fire before or after the capture.
+do $ordered$
+begin
     -- Triggers fire in the order of their names: the DDL lock comes before any other lock, and draining after the capture.
     if not exists (select from pg_event_trigger where evtname = 'synapsedb_acquire_ddl_lock') then
         create event trigger synapsedb_acquire_ddl_lock on ddl_command_start execute function synapsedb.client_start_ddl();
@@ -90,11 +102,25 @@ begin
         create event trigger "!synapsedb_end_script" on ddl_command_end when tag in ('CREATE EXTENSION', 'ALTER EXTENSION')
             execute function synapsedb.client_end_script();
     end if;
+end
+$ordered$;
+
+-- The triggers of clients' statements fire in every replication role.
+do $enable$
+declare
+    name name;
+begin
     for name in select evtname from pg_event_trigger
         where evtenabled = 'O' and (starts_with(evtfoid::regproc::text, 'synapsedb.client_') or evtname = 'synapsedb_large_objects_start')
     loop
         execute format('alter event trigger %I enable always', name);
     end loop;
+end
+$enable$;
+
+-- The publication of all tables.
+do $publication$
+begin
     if not exists (select from pg_publication where pubname = 'synapsedb') then
         create publication synapsedb for all tables;
     end if;
@@ -104,4 +130,4 @@ begin
         alter publication synapsedb set (publish_generated_columns = stored);
     end if;
 end
-$triggers$;
+$publication$;

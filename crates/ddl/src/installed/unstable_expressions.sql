@@ -20,14 +20,14 @@ declare
         '|make_timestamptz|overlaps|generate_series|concat(_ws)?|format|length|convert(_.*)?|quote_.*|(array|row)_to_.*|json.*'
         '|.*to_tsquery|ts_headline|enum_.*|xml.*|money|numeric|pg_typeof|pg_column_size|pg_input_is_valid|current_setting)$';
 begin
-    if strpos(expression, '{SQLVALUEFUNCTION') > 0 then
+    if synapsedb.tree_has_node(expression, 'SQLVALUEFUNCTION') then
         return 'uses the current time or a property of the session';
     end if;
     return (select format('calls %s, which is not immutable', p.oid::regprocedure)
-        from regexp_matches(expression, ':(op)?funcid ([0-9]+)', 'g') called,
-            lateral (select * from pg_proc where oid = called[2]::oid offset 0) p
-        where case when p.oid < 16384 then p.provolatile = 'v' or p.provolatile = 's' and called[1] is null and p.proname !~ harmless
-            else p.provolatile <> 'i' or synapsedb.contradicts_immutability(coalesce(pg_get_function_sqlbody(p.oid), p.prosrc)) end
+        from synapsedb.tree_calls(expression) called,
+            lateral (select * from pg_proc where oid = called.function offset 0) p
+        where case when p.oid < 16384 then p.provolatile = 'v' or p.provolatile = 's' and not called.is_operator and p.proname !~ harmless
+            else p.provolatile <> 'i' or synapsedb.contradicts_immutability(synapsedb.routine_source(p.oid, p.prosrc)) end
         limit 1);
 end
 $instability$;

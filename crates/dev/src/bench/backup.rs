@@ -1,5 +1,5 @@
-//! How long a backup and its restore take, beside PostgreSQL's own `pg_basebackup` with the same compression, and what
-//! memory the agent needs for it.
+//! Measures the duration of a backup and its restore, compared with `pg_basebackup` at the same compression, and the
+//! agent's memory usage.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::binary::Binary;
 use crate::cluster::Cluster;
 use crate::postgres::programs;
 
-/// How many rows have a MiB.
+/// The number of rows per MiB.
 const ROWS: u64 = 4096;
 
 /// What to measure.
@@ -78,7 +78,7 @@ fn median(seconds: &mut [f64]) -> f64 {
     seconds[seconds.len() / 2]
 }
 
-/// Runs a command that must succeed; answers how long it took.
+/// Runs a command that must succeed, and returns its duration.
 fn seconds(command: &mut Command) -> Result<f64> {
     let begun = Instant::now();
     let output = command.output().with_context(|| format!("run {command:?}"))?;

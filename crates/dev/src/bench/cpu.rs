@@ -1,4 +1,4 @@
-//! What the processes on a row's way have spent: user and system time, from the kernel.
+//! The user and system CPU time of the processes on the replication path, as reported by the kernel.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use crate::client::Server;
 /// Clock ticks per second of `/proc/PID/stat`: the same on every Linux of the machines PostgreSQL runs on.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Not on the way of a row: every node publishes what is written there, and for that reads what it has applied too. A
-/// subscriber of pglogical that publishes nothing has none.
+/// Not on the replication path: every node publishes its own writes, and therefore also decodes the changes that it has
+/// applied. A pglogical subscriber that publishes nothing has no such process.
 pub(super) const PUBLISHES_TOO: &str = "5 walsender of the receiver";
 
-/// Seconds of processor time of each process on the way, by part.
+/// The CPU seconds of each process on the replication path, by part.
 pub(super) struct Usage(BTreeMap<(&'static str, u32), f64>);
 
 impl Usage {
-    /// What has been spent so far.
+    /// The CPU time used so far.
     pub(super) async fn of(system: &System) -> Result<Self> {
         let mut usage = Self(BTreeMap::new());
         usage.server("1 walsender of the origin", system.origin(), WALSENDER).await?;
@@ -57,8 +57,8 @@ impl Usage {
         Ok(())
     }
 
-    /// What has been spent since `before`, in the order of the way; several receivers are added up. A process that has
-    /// begun since counts whole (pglogical's are others after a pause), one that has ended not at all.
+    /// The CPU time used since `before`, in path order; several receivers are summed. A process that has started since
+    /// counts in full (pglogical starts new processes after a pause), and a process that has exited does not count.
     pub(super) fn since(&self, before: &Self) -> Vec<(&'static str, f64)> {
         let mut parts = BTreeMap::new();
         for (process, after) in &self.0 {
@@ -100,7 +100,7 @@ pub(super) fn family_spent_s(parent: u32) -> Result<f64> {
 fn stat(pid: u32, range: std::ops::Range<usize>) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    // The name, in parentheses, may hold anything.
+    // The name, in parentheses, may contain any character.
     let (_, fields) = text.rsplit_once(')').context("a process without a name")?;
     let ticks =
         fields.split_whitespace().skip(range.start).take(range.len()).map(str::parse::<f64>);
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_has_begun_since_counts_whole() {
+    fn all_cpu_time_of_a_process_started_after_the_first_sample_is_counted() {
         let usage = |processes: &[(u32, f64)]| {
             Usage(processes.iter().map(|(pid, spent)| (("a part", *pid), *spent)).collect())
         };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn knows_what_this_process_spent() -> Result<()> {
+    fn cpu_time_of_the_current_process_is_measured() -> Result<()> {
         let before = spent_s(std::process::id())?;
         let end = std::time::Instant::now() + std::time::Duration::from_millis(100);
         let mut turns = 0u64;

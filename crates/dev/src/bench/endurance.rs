@@ -1,4 +1,4 @@
-//! Figures of SynapseDB alone: the agents' memory when much has to pass or to wait, and false conflicts.
+//! Measurements of SynapseDB alone: the agents' memory under a large volume or backlog, and false conflicts.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 /// How long everything may take to arrive.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// All of them.
+/// Runs all measurements.
 pub(super) async fn measure(binary: &Binary, options: &Options) -> Result<Figures> {
     let mut figures = Figures::default();
     let system = System::native(binary, options.nodes).await?;
@@ -58,7 +58,7 @@ async fn peer_down(system: &System, cluster: &Cluster, transactions: u64) -> Res
     measure::same(system, "select count(*), sum(id) from bench_single").await
 }
 
-/// Two nodes write at once, each its own rows: inserts them and updates them.
+/// Two nodes concurrently insert and update disjoint rows.
 async fn false_conflicts(cluster: &Cluster, transactions: u64) -> Result<f64> {
     let there = "select to_regclass('synapsedb.conflict') is not null";
     if cluster.node(1).value(there).await != "t" {
@@ -76,7 +76,7 @@ async fn false_conflicts(cluster: &Cluster, transactions: u64) -> Result<f64> {
             session.batch_execute(&sql).await.context("write apart")
         })
     };
-    // A truncate that arrives while node 2 writes already is a true conflict: it has to be seen there before.
+    // A truncate that arrives while node 2 is already writing is a true conflict, so it must be applied there first.
     cluster.node(1).sql("insert into bench_load values (0, 0, 'before')").await;
     cluster.all_show("select count(*) > 0 from bench_load", &["t"]).await;
     cluster.node(1).sql("truncate bench_load").await;

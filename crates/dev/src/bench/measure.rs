@@ -1,4 +1,4 @@
-//! The measurements: how fast a backlog drains, and how long after its commit a row is seen on the other side.
+//! The measurements: how fast a backlog drains, and how long after its commit a row is visible on the receiver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +15,20 @@ use crate::eventually::try_eventually;
 
 /// How long a backlog may take to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(900);
-/// How often the receiver is asked while a backlog drains: seldom, since asking costs it time.
+/// How often the receiver is polled while a backlog drains: rarely, because polling slows the receiver down.
 const DRAIN_POLL: Duration = Duration::from_millis(5);
-/// How long after another marker the next one is written.
+/// The interval between two markers.
 const MARKER_PAUSE: Duration = Duration::from_millis(20);
 /// Sessions that share the load while the lag is measured.
 const LOAD_SESSIONS: u32 = 8;
-/// Makes the single-row transactions inside the server.
+/// Generates the single-row transactions inside the server.
 const SINGLE: &str = include_str!("generate_single.sql");
 
 /// Lags and the load under which they were measured.
 pub(super) struct Lags {
     /// Milliseconds from the acknowledged commit until the row was seen, sorted.
     pub sorted_ms: Vec<f64>,
-    /// Transactions per second that were really made beside the markers.
+    /// The transactions per second that were actually achieved, excluding the markers.
     pub rate_per_s: f64,
 }
 
@@ -41,7 +41,7 @@ impl Lags {
     }
 }
 
-/// How long `transactions` single-row transactions take to arrive that were written while the receiver stood still.
+/// How long it takes to replicate `transactions` single-row transactions written while the receiver was paused.
 pub(super) async fn drain_single(
     system: &System,
     pause: Pause,
@@ -51,7 +51,7 @@ pub(super) async fn drain_single(
     session.batch_execute("truncate bench_single").await?;
     rest(system, &session).await?;
     system.pause(pause).await?;
-    // How durable the backlog itself is at the origin is not measured.
+    // The durability of the backlog at the origin is not measured.
     session.batch_execute("set synchronous_commit = off").await?;
     session.batch_execute(&single(transactions)).await.context("write the transactions")?;
     session.batch_execute("reset synchronous_commit").await?;
@@ -63,11 +63,11 @@ pub(super) async fn drain_single(
 /// What one large transaction does, in the order in which they are measured.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Large {
-    /// It inserts all rows.
+    /// Inserts all rows.
     Insert,
-    /// It updates all rows, which stay where they are.
+    /// Updates all rows without moving them.
     Update,
-    /// It deletes all rows.
+    /// Deletes all rows.
     Delete,
 }
 
@@ -75,7 +75,7 @@ impl Large {
     /// All of them.
     pub(super) const ALL: [Self; 3] = [Self::Insert, Self::Update, Self::Delete];
 
-    /// How its figure is told from the others'.
+    /// The label that identifies its result.
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Insert => "",
@@ -93,7 +93,7 @@ impl Large {
     }
 }
 
-/// How long one transaction of `rows` rows takes to arrive that was written while the receiver stood still.
+/// How long it takes to replicate one transaction of `rows` rows written while the receiver was paused.
 pub(super) async fn drain_large(system: &System, what: Large, rows: u64) -> Result<Duration> {
     let session = system.origin().try_session().await?;
     if let Large::Insert = what {
@@ -107,7 +107,7 @@ pub(super) async fn drain_large(system: &System, what: Large, rows: u64) -> Resu
     Ok(drained)
 }
 
-/// Lets one transaction of `rows` rows pass while nothing is paused, until every node of a mesh has it.
+/// Replicates one transaction of `rows` rows while nothing is paused, and waits until every node of a mesh has it.
 pub(super) async fn pass_large(system: &System, rows: u64) -> Result<()> {
     let session = system.origin().try_session().await?;
     session.batch_execute("truncate bench_large").await?;
@@ -129,7 +129,7 @@ pub(super) async fn pass_large(system: &System, rows: u64) -> Result<()> {
     Ok(())
 }
 
-/// SQL that makes single-row transactions.
+/// SQL that generates single-row transactions.
 pub(super) fn single(transactions: u64) -> String {
     SINGLE.replace("$count", &transactions.to_string())
 }
@@ -140,8 +140,8 @@ fn large(rows: u64) -> String {
     )
 }
 
-/// Waits until everything written so far has arrived, and until no server has any of it left to send: what a receiver
-/// has applied it decodes too.
+/// Waits until everything written so far has arrived and no server has any of it left to send: a receiver also decodes
+/// the changes that it has applied.
 pub(super) async fn rest(system: &System, origin: &Session) -> Result<()> {
     for receiver in system.receivers() {
         settle(receiver, origin).await?;
@@ -168,7 +168,7 @@ pub(super) async fn settle(receiver: &Server, origin: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Writes the last marker, lets the system go on, and waits for the marker.
+/// Writes the last marker, resumes the system, and waits for the marker.
 pub(super) async fn drain(system: &System, origin: &Session) -> Result<Duration> {
     let marker = mark(origin).await?;
     let begin = Instant::now();
@@ -177,7 +177,7 @@ pub(super) async fn drain(system: &System, origin: &Session) -> Result<Duration>
     Ok(end - begin)
 }
 
-/// Moves the marker and returns where it is now.
+/// Advances the marker and returns its new value.
 async fn mark(session: &Session) -> Result<i64> {
     let rows = session.rows("update bench_marker set n = n + 1 where id = 1 returning n").await?;
     rows.concat().parse().context("the marker")
@@ -203,7 +203,7 @@ async fn shown(session: &Session) -> Result<i64> {
     rows.concat().parse().context("the marker")
 }
 
-/// Both sides must show the same, or the figure means nothing.
+/// Both sides must have the same rows, or the result is meaningless.
 pub(super) async fn same(system: &System, sql: &str) -> Result<()> {
     let there = system.origin().try_rows(sql).await?;
     for receiver in system.receivers() {
@@ -215,7 +215,7 @@ pub(super) async fn same(system: &System, sql: &str) -> Result<()> {
     Ok(())
 }
 
-/// Writes `rate_per_s` transactions per second for `seconds`, waits until they have arrived, and answers how many.
+/// Writes `rate_per_s` transactions per second for `seconds`, waits until they have arrived, and returns their number.
 pub(super) async fn load(system: &System, rate_per_s: u32, seconds: u32) -> Result<u64> {
     let session = system.origin().try_session().await?;
     session.batch_execute("truncate bench_load").await?;
@@ -266,7 +266,7 @@ pub(super) async fn lag(system: &System, rate_per_s: u32, seconds: u32) -> Resul
         committed.lock().push(acknowledged);
         tokio::time::sleep(MARKER_PAUSE).await;
     }
-    // What is on its way is still seen: the last marker of a settled system has arrived.
+    // Markers in flight are still observed: once the system has caught up, its last marker has arrived.
     rest(system, &origin).await?;
     tokio::time::sleep(MARKER_PAUSE).await;
     let wall_s = base.elapsed().as_secs_f64();
@@ -282,7 +282,7 @@ pub(super) async fn lag(system: &System, rate_per_s: u32, seconds: u32) -> Resul
 
 type Committed = Arc<Mutex<Vec<(i64, Instant)>>>;
 
-/// Looks at the receiver's marker in a tight loop and returns the lag of every marker in milliseconds.
+/// Polls the receiver's marker in a tight loop and returns the lag of every marker in milliseconds.
 async fn watch_markers(
     receiver: Server,
     committed: Committed,

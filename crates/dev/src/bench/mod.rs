@@ -1,8 +1,8 @@
-//! Measures the way of the rows between nodes, beside pglogical on the same machine in the same run.
+//! Measures replication between nodes, compared with pglogical on the same machine in the same run.
 //!
-//! Both systems have one origin and the same number of servers with the same settings and fsync on. They are measured
-//! in turn, round after round, each alone on the machine and made anew; the figure is the median of the rounds. Figures
-//! are printed as a table and, if asked for, written as JSON; `docs/benchmarks.md` says what each figure means.
+//! Both systems have one origin and the same number of servers with the same settings and fsync on. They alternate over
+//! several rounds, each newly created and alone on the machine; the result is the median of the rounds. Results are
+//! printed as a table and optionally written as JSON; `docs/benchmarks.md` explains each figure.
 
 pub mod backup;
 mod cpu;
@@ -14,6 +14,7 @@ pub mod hosts;
 pub mod idle;
 pub mod import;
 pub mod index;
+mod marginal_cpu;
 mod marker;
 mod measure;
 mod partial_replicas;
@@ -38,7 +39,7 @@ use crate::binary::Binary;
 use report::{Figures, Report};
 use system::System;
 
-/// The settings on which speed depends, of a running server.
+/// The settings of a running server that affect performance.
 const SETTINGS: &str = include_str!("settings.sql");
 
 /// A group of figures.
@@ -127,7 +128,7 @@ impl Options {
 /// When a system cannot be set up, or rows do not arrive.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
     let mut report = Report::new(&options);
-    // The settings of the agent's servers are those of both systems, so the mesh is always made.
+    // Both systems use the settings of the agent's servers, so the mesh is always created.
     let native = System::native(&binary, options.nodes).await?;
     let settings = native.settings().await?;
     let major = native.major().await?;
@@ -182,14 +183,14 @@ async fn round_of(make: impl AsyncFn(u16) -> Result<System>, options: &Options) 
 /// The unit of what a transaction costs.
 const PER_TRANSACTION: &str = "us/tx";
 
-/// What has been spent since `before` when nobody has anything left to do.
+/// The CPU time used since `before`, measured once all processes are idle.
 async fn spent(system: &System, before: &cpu::Usage) -> Result<Vec<(&'static str, f64)>> {
     measure::rest(system, &system.origin().try_session().await?).await?;
     Ok(cpu::Usage::of(system).await?.since(before))
 }
 
 async fn one_receiver(system: &System, options: &Options, figures: &mut Figures) -> Result<()> {
-    // First: a drain leaves work behind (vacuum, pages to be written), and a system that has it is not idle.
+    // This comes first: a drain leaves pending work (vacuum, dirty pages), so the system is not idle afterwards.
     if options.has(Part::Lag) {
         let idle = measure::lag(system, 0, options.seconds).await?;
         figures.add_lag("lag when idle", &idle);
@@ -233,7 +234,7 @@ async fn one_receiver(system: &System, options: &Options, figures: &mut Figures)
 }
 
 impl Figures {
-    /// What the parts of the way have spent by each of `count`, whose `unit` is named.
+    /// Adds the CPU time of each part of the replication path, divided by `count` and labeled with `unit`.
     fn add_cpu(
         &mut self,
         what: &str,

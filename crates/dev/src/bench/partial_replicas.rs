@@ -1,4 +1,4 @@
-//! Measures tables with three replicas on six nodes beside three nodes, each of which stores all rows.
+//! Measures tables with three replicas on six nodes, compared with three nodes that each store all rows.
 
 use std::time::{Duration, Instant};
 

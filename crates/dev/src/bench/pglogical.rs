@@ -1,4 +1,4 @@
-//! Servers with pglogical, to be compared with: only what they need to be connected.
+//! Servers with pglogical as a baseline, with only the configuration that is needed to connect them.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,10 @@ use crate::postgres::{self, Postgres};
 /// The password of the servers that pglogical connects.
 const PASSWORD: &str = "bench";
 
-/// The programs of PostgreSQL `major`, if pglogical is installed for it.
+/// The binaries of PostgreSQL `major`, if pglogical is installed for that version.
 ///
 /// # Errors
-/// It is not, with what to do.
+/// pglogical is not installed. The error includes a hint.
 pub fn programs(major: u16) -> Result<PathBuf> {
     let programs = postgres::programs(Some(major))?;
     let library = programs.with_file_name("lib").join("pglogical.so");
@@ -32,10 +32,10 @@ pub(crate) fn dsn(server: &Server) -> String {
     format!("host=127.0.0.1 port={port} user={user} dbname={database} password={PASSWORD}")
 }
 
-/// Starts a server in which pglogical can be made.
+/// Starts a server in which the pglogical extension can be created.
 ///
 /// # Errors
-/// It does not start.
+/// The server does not start.
 pub async fn server(name: &str, programs: &Path, settings: &str) -> Result<Postgres> {
     let settings = format!(
         "{settings}\nwal_level = logical\nshared_preload_libraries = 'pglogical'\nmax_worker_processes = 20\n\

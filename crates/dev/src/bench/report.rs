@@ -1,4 +1,4 @@
-//! The figures with everything that is needed to read them: machine, versions, settings, command.
+//! The results and their context: machine, versions, settings and command.
 
 use anyhow::Result;
 use serde::Serialize;
@@ -6,10 +6,10 @@ use serde::Serialize;
 use super::Options;
 use super::system::System;
 
-/// Where and by which command figures were made.
+/// The machine and the command that produced the results.
 #[derive(Serialize)]
 pub(super) struct Machine {
-    /// The command line that made them.
+    /// The command line of the run.
     pub(super) command: String,
     /// Processor cores of the machine.
     pub(super) cores: usize,
@@ -29,7 +29,7 @@ impl Machine {
                 line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()
             })
             .unwrap_or(0.0);
-        // Its path would say only where the build of this machine lies.
+        // The program's path would only show where the build is located on this machine.
         let arguments: Vec<_> = std::env::args().skip(1).collect();
         Self {
             command: format!("cargo dev {}", arguments.join(" ")),
@@ -45,7 +45,7 @@ impl Machine {
 pub(super) struct Report {
     #[serde(flatten)]
     machine: Machine,
-    /// What was asked for.
+    /// The requested options.
     options: Options,
     /// The version of the servers.
     postgres: String,
@@ -84,7 +84,7 @@ struct Row {
     /// The medians.
     synapsedb_median: Option<f64>,
     pglogical_median: Option<f64>,
-    /// The one by the other.
+    /// The ratio of the two medians.
     ratio: Option<f64>,
 }
 
@@ -97,7 +97,7 @@ impl Row {
     }
 }
 
-/// The median; nothing of nothing.
+/// The median, or `None` if there are no values.
 pub(super) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -129,7 +129,7 @@ impl Report {
         Ok(())
     }
 
-    /// Prints it for people.
+    /// Prints the report in human-readable form.
     pub(super) fn print(&self) {
         let Machine { command, cores, memory_gib, kernel } = &self.machine;
         println!("{command}");
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_and_spread_are_computed_from_unsorted_values() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0]), Some(3.0));
         assert_eq!(median(&[9.0, 1.0, 2.0]), Some(2.0));

@@ -1,5 +1,5 @@
-//! How long schema changes take, beside a plain server: a migration that makes tables with keys, indexes and foreign
-//! keys, one statement after the other, as the tools of applications do.
+//! Measures the duration of schema changes, compared with a plain server: a migration creates tables with keys, indexes
+//! and foreign keys, one statement at a time, as migration tools do.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -16,9 +16,9 @@ use crate::postgres::{Postgres, programs};
 /// How long the other nodes may take.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Tables that are made before: what a server does only once is not what a migration costs.
+/// Tables that are created beforehand, so that a server's one-time costs are not attributed to the migration.
 const WARM_UP: u32 = 200;
-/// The servers take turns after so many tables: the speed of a disk changes from second to second.
+/// The servers alternate after this many tables, because the speed of a disk changes from second to second.
 const TURN: u32 = 100;
 
 /// What to measure.
@@ -68,7 +68,7 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
 }
 
 async fn round(binary: &Binary, tables: u32) -> Result<Took> {
-    // Each node has a machine of its own: what the others do meanwhile is not what it costs here.
+    // As if each node had its own machine: the other nodes' concurrent work must not count as a cost here.
     let cluster = binary.cluster(1).await;
     let settings = cluster.node(1).agent_server().rows(SETTINGS).await.join("\n");
     let server = Postgres::start("a plain server", &programs(None)?, &settings, "bench").await?;
@@ -80,7 +80,7 @@ async fn round(binary: &Binary, tables: u32) -> Result<Took> {
     let (mut plain, mut node) = (0.0, 0.0);
     for from in (1..=tables).step_by(TURN as usize) {
         let turn = from..=tables.min(from + TURN - 1);
-        // What the agent has left to do must slow down the node, and not the plain server.
+        // The agent's remaining work must slow down the node, and not the plain server.
         first.pause_agent();
         plain += migrate(&on_plain, "alone", turn.clone()).await?;
         first.resume();
@@ -90,7 +90,7 @@ async fn round(binary: &Binary, tables: u32) -> Result<Took> {
     Ok(Took { plain, node, others: lag(binary, tables).await? })
 }
 
-/// How many seconds after the end of a migration a node has it that follows meanwhile.
+/// The seconds from the end of a migration until a node that replicates concurrently has applied it.
 async fn lag(binary: &Binary, tables: u32) -> Result<f64> {
     let cluster = binary.cluster(2).await;
     migrate(&cluster.node(1).server().try_session().await?, "followed", 1..=tables).await?;
@@ -111,7 +111,7 @@ async fn all_have(cluster: &Cluster, name: &str, tables: u32) -> Result<()> {
     all.await.map_err(|reason| anyhow::anyhow!("the tables do not arrive: {reason}"))
 }
 
-/// Makes the tables; answers the seconds that it took.
+/// Creates the tables, and returns the duration in seconds.
 async fn migrate(session: &Session, name: &str, tables: RangeInclusive<u32>) -> Result<f64> {
     session.rows("set client_min_messages = warning").await?;
     let begun = Instant::now();

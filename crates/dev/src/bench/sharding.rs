@@ -1,4 +1,4 @@
-//! Measures the warehouse workload on distributed tables beside undistributed ones, and the pauses of the writes.
+//! Measures the warehouse workload on distributed and on undistributed tables, and the pauses of the writes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -40,6 +40,9 @@ pub struct Options {
     /// Measure instead how much one cross-shard query per second slows single-shard writes.
     #[arg(long, conflicts_with_all = ["partial", "baseline"])]
     pub cross_shard: bool,
+    /// Measure instead the marginal CPU time of a transaction on the busiest node, with and without position rounds.
+    #[arg(long, conflicts_with_all = ["partial", "baseline", "cross_shard", "cpu_percent"])]
+    pub marginal_cpu: bool,
 }
 
 /// Measures and prints.
@@ -49,6 +52,9 @@ pub struct Options {
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
     if options.cross_shard {
         return super::cross_shard::run(&binary, &options).await;
+    }
+    if options.marginal_cpu {
+        return super::marginal_cpu::run(&binary, &options).await;
     }
     if let Some(rows) = options.partial {
         return super::partial_replicas::run(&binary, &options, rows).await;

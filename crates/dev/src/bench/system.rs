@@ -14,30 +14,30 @@ use crate::postgres::Postgres;
 
 /// The tables of the measurements.
 const TABLES: &str = include_str!("tables.sql");
-/// What our walsender has of memory (`replication.decode_memory_bytes`).
+/// The memory limit of SynapseDB's walsender (`replication.decode_memory_bytes`).
 const DECODE_MEMORY: &str = "256MB";
 /// How long a set-up may take.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A system under measurement.
 pub(super) enum System {
-    /// A mesh: rows are written on node 1 and looked for on node 2.
+    /// A mesh: rows are written on node 1 and read on node 2.
     Native(Box<Cluster>),
     /// A provider and a subscriber.
     Pglogical {
         /// Where rows are written.
         provider: Box<Postgres>,
-        /// Where they are looked for.
+        /// Where rows are read.
         subscribers: Vec<Postgres>,
     },
 }
 
-/// What stands still while transactions accumulate.
+/// What is paused while transactions accumulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pause {
     /// The receiving side only.
     Receiver,
-    /// The sending side too, so that it has read nothing of the WAL before.
+    /// The sending side too, so that it has not read any of the WAL in advance.
     Both,
 }
 
@@ -59,7 +59,7 @@ impl System {
         Ok(Self::Native(Box::new(cluster)))
     }
 
-    /// Starts a provider of PostgreSQL `major` with these settings, and so many subscribers.
+    /// Starts a provider of PostgreSQL `major` with these settings, and the given number of subscribers.
     pub(super) async fn pglogical(major: u16, settings: &str, receivers: u16) -> Result<Self> {
         let programs = pglogical::programs(major)?;
         let provider = Box::new(pglogical::server("provider", &programs, settings).await?);
@@ -85,7 +85,7 @@ impl System {
         }
     }
 
-    /// Where they are looked for.
+    /// Where rows are read.
     pub(super) fn receiver(&self) -> &Server {
         match self {
             Self::Native(cluster) => cluster.node(2).server(),
@@ -113,7 +113,7 @@ impl System {
         }
     }
 
-    /// Lets the receiver, or both sides, stand still.
+    /// Pauses the receiver, or both sides.
     pub(super) async fn pause(&self, pause: Pause) -> Result<()> {
         match self {
             Self::Native(cluster) => {
@@ -131,7 +131,7 @@ impl System {
         Ok(())
     }
 
-    /// Lets everything go on. Returns as soon as it has been told.
+    /// Resumes everything. Returns as soon as the request has been made.
     pub(super) async fn resume(&self) -> Result<()> {
         match self {
             Self::Native(cluster) => {
@@ -153,8 +153,8 @@ impl System {
         Ok(number.parse::<u32>().context("the server's version")?.div_euclid(10_000) as u16)
     }
 
-    /// The settings of the servers, as lines of a configuration, with the memory of our walsender: the other system's
-    /// gets as much.
+    /// The settings of the servers as configuration lines, including the memory limit of SynapseDB's walsender, so that
+    /// the other system's walsender gets the same.
     pub(super) async fn settings(&self) -> Result<String> {
         let servers = self.origin().try_rows(SETTINGS).await?.join("\n");
         Ok(format!("{servers}\nlogical_decoding_work_mem = '{DECODE_MEMORY}'"))
@@ -167,7 +167,7 @@ impl System {
     }
 }
 
-/// Makes the extension, its node and the tables.
+/// Creates the extension, its node and the tables.
 async fn prepare(server: &Postgres) -> Result<()> {
     let side = server.server();
     side.try_rows("create extension pglogical").await?;
@@ -177,7 +177,7 @@ async fn prepare(server: &Postgres) -> Result<()> {
     Ok(())
 }
 
-/// The subscription has the subscriber's name, which is part of its slot's: two of one name would be one.
+/// The subscription is named after the subscriber. That name is part of the slot name, so it must be unique.
 async fn subscribe(subscriber: &Postgres, provider: &Postgres) -> Result<()> {
     let name = &subscriber.server().name;
     let subscribe = format!(

@@ -1,4 +1,4 @@
-//! What replication leaves of a writer's speed: pgbench's TPC-B-like script while two receivers apply.
+//! The effect of replication on write throughput: pgbench's TPC-B-like script while two receivers apply.
 
 use std::process::Command;
 use std::str::FromStr;
@@ -25,11 +25,11 @@ const CATCH_UP: Duration = Duration::from_secs(120);
 pub(super) struct Written {
     /// Its transactions per second.
     pub(super) per_second: f64,
-    /// What the processes on the way of its rows have spent, from its begin until the receivers had everything.
+    /// The CPU time of the processes on the replication path, from the start until the receivers had caught up.
     pub(super) parts: Vec<(&'static str, f64)>,
     /// Its transactions.
     pub(super) transactions: u64,
-    /// How long after its end the receivers had everything.
+    /// How long after the end of the load the receivers had caught up.
     pub(super) behind_s: f64,
 }
 
@@ -37,8 +37,8 @@ pub(super) struct Written {
 const TABLES: [&str; 4] =
     ["pgbench_branches", "pgbench_tellers", "pgbench_accounts", "pgbench_history"];
 
-/// As `pgbench --initialize` does behind its load. Else autovacuum does it some time later: with one system while it is
-/// measured, with the other one not, by when they were started.
+/// Vacuums as `pgbench --initialize` does after loading. Otherwise autovacuum would run later, possibly during the
+/// measurement of only one system, depending on when each was started.
 async fn vacuum(system: &System) -> Result<()> {
     for server in system.receivers().into_iter().chain([system.origin()]) {
         let sql = format!("vacuum analyze {}", TABLES.join(", "));

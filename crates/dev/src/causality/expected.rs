@@ -1,15 +1,15 @@
-//! What the hot tables must hold in the end, computed from what the writers did and when that was committed: the latest
-//! write of a row stays, unless a later one of another row took a unique value of it; and what the policies of the
-//! other tables say.
+//! The expected final contents of the hot tables, computed from the writers' steps and their commit times. The latest
+//! write of a row wins, unless a later write of another row took one of its unique values. The other tables follow
+//! their policies.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
 
-/// The order of transactions: commit time, node, number. Of one microsecond and node there is one.
+/// The order of transactions: commit time, node, number. A node has at most one transaction per microsecond.
 type Version = (i64, i32, i64);
 
-/// A step of a writer's transaction, as the log tells it.
+/// A step of a writer's transaction, as recorded in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Logged {
     pub writer: i32,
@@ -23,7 +23,7 @@ pub(super) struct Logged {
     committed_us: i64,
 }
 
-/// What a write leaves: the unique values and who wrote; `None` is a delete.
+/// The result of a write: the unique values and the writer; `None` is a delete.
 type Left = Option<(i32, i32, i32, i64)>;
 
 /// The rows of the hot tables as `psql -At` prints them, in the order of their keys.
@@ -31,7 +31,7 @@ type Left = Option<(i32, i32, i32, i64)>;
 pub(super) struct Tables {
     pub rows: Vec<String>,
     pub uniques: Vec<String>,
-    /// Only the rows that were changed, as the rest.
+    /// Only the rows that were changed, as in the other tables.
     pub large: Vec<String>,
     pub balances: Vec<String>,
     pub merged: Vec<String>,
@@ -62,7 +62,7 @@ impl Logged {
         (self.committed_us, self.writer / 100, self.number)
     }
 
-    /// What tells this step from all others, in the row that it leaves.
+    /// The value that identifies this step in the row that it writes.
     fn mark(&self) -> String {
         format!("{}/{}/{}", self.writer, self.number, self.step)
     }
@@ -86,7 +86,7 @@ pub(super) fn tables(log: &[Logged]) -> Tables {
     }
     let mut tables = with_policies(log);
     for ((unique, key), written) in &writes {
-        // Of one transaction the last step.
+        // Within one transaction, the last step wins.
         let latest = written.iter().max_by_key(|(version, _)| *version);
         let Some((version, Some(left))) = latest else { continue };
         let (code, tag, writer, number) = *left;
@@ -105,8 +105,8 @@ pub(super) fn tables(log: &[Logged]) -> Tables {
     tables
 }
 
-/// The tables whose rows are only updated: each update of a balance counts, each column of a merged row is as its
-/// latest write left it, and a row with a large value is as a whole as its latest write left it.
+/// The tables whose rows are only updated: every update of a balance counts, each column of a merged row has the value
+/// of its latest write, and a row with a large value is entirely determined by its latest write.
 fn with_policies(log: &[Logged]) -> Tables {
     let mut balances: BTreeMap<i32, i64> = BTreeMap::new();
     let mut latest: BTreeMap<(&str, i32), &Logged> = BTreeMap::new();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_write_stays() {
+    fn the_latest_write_wins() {
         let log = [
             "101|1|1|insert row|5|0|0|0||10",
             "201|1|1|update row|5|0|0|0||12",
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_claim_of_another_row_takes_the_value_wherever_that_row_is_now() {
+    fn a_later_claim_wins_a_unique_value_even_if_its_row_has_changed_since() {
         let log = ["101|1|1|insert unique|1|0|7|70||10", "201|1|1|insert unique|2|0|7|71||12"];
         assert_eq!(expected(&log).1, ["2|7|71|201|1"]);
         let moved = [log[0], log[1], "201|2|1|update unique|2|0|8|71||14"];
@@ -182,13 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn of_one_transaction_the_last_step_counts() {
+    fn the_last_step_of_a_transaction_determines_the_row() {
         let log = ["101|1|1|insert row|5|0|0|0||10", "101|1|2|delete row|5|0|0|0||10"];
         assert_eq!(expected(&log).0, [""; 0]);
     }
 
     #[test]
-    fn balances_add_up_columns_merge_and_large_values_go_with_their_row() {
+    fn balances_are_summed_columns_are_merged_and_large_values_follow_their_row() {
         let log = [
             "101|1|1|add balance|5|0|7|0||10",
             "201|1|1|add balance|5|0|4|0||9",

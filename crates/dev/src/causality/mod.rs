@@ -1,8 +1,8 @@
-//! Random writes on hot keys of several nodes while they are broken: no reader on any node may ever see an effect
-//! before its cause, and in the end all nodes hold exactly the rows that follow from what was committed.
+//! Random writes on hot keys of several nodes during faults. No reader on any node may ever see an effect before its
+//! cause, and in the end all nodes must hold exactly the rows that follow from the committed transactions.
 //!
-//! Every transaction of a writer reads how far all writers are, writes a hot row, and notes both beside it, so an
-//! observer can tell from one statement whether everything that a visible transaction had seen is visible too.
+//! Every transaction reads the progress of all writers, writes a hot row, and records both. An observer can therefore
+//! check with one statement whether everything that a visible transaction had seen is also visible.
 
 mod expected;
 mod pglogical;
@@ -36,9 +36,9 @@ const LOG: &str = include_str!("log.sql");
 /// The rows with a large value that were changed, with the mark of the value.
 const LARGE: &str =
     "select id, v, split_part(large, ' ', 1) from hot_large where v <> '-' order by id";
-/// The time between two looks of an observer.
+/// The interval between two checks by an observer.
 const LOOK: Duration = Duration::from_millis(3);
-/// How many violations are told.
+/// How many violations are reported.
 const TOLD: usize = 5;
 
 /// What the writers do.
@@ -52,13 +52,13 @@ pub struct Workload {
     pub values: i32,
     /// The pause between two transactions of a writer.
     pub pause: Duration,
-    /// Whether rows are deleted and get other keys.
+    /// Whether rows are deleted and their keys are changed.
     pub deletes: bool,
-    /// Whether rows with unique values beside their key are written.
+    /// Whether rows with unique values in addition to their key are written.
     pub uniques: bool,
     /// Whether rows of tables with policies of their own, and rows with large values, are updated.
     pub policies: bool,
-    /// What one transaction does at most.
+    /// The maximum number of steps in a transaction.
     pub steps: usize,
     /// Decides what the writers write.
     pub seed: u64,
@@ -99,7 +99,7 @@ impl Workload {
     }
 }
 
-/// What a run has shown.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Transactions that were acknowledged.
@@ -108,13 +108,13 @@ pub struct Report {
     pub ambiguous: usize,
     /// Transactions that the server refused.
     pub refused: u64,
-    /// Faults that were made.
+    /// Faults that were injected.
     pub faults: usize,
-    /// Looks of the observers.
+    /// Checks made by the observers.
     pub looks: u64,
     /// How often an effect was seen before its cause.
     pub violations: u64,
-    /// The first of them.
+    /// The first violations.
     pub examples: Vec<String>,
     /// Rows in the hot tables in the end.
     pub rows: usize,
@@ -143,7 +143,7 @@ struct Observed {
 /// Runs writers, observers and faults, and checks the outcome.
 ///
 /// # Errors
-/// An effect that was seen before its cause, what is lost, doubled or different, or that the cluster did not recover.
+/// An effect was seen before its cause, rows are lost, duplicated or different, or the cluster did not recover.
 pub async fn run(cluster: &Cluster, workload: &Workload, faults: &chaos::Config) -> Result<Report> {
     cluster.node(1).sql(TABLES).await;
     let servers: Vec<_> = cluster.nodes().iter().map(|node| node.server().clone()).collect();
@@ -170,7 +170,7 @@ pub async fn run(cluster: &Cluster, workload: &Workload, faults: &chaos::Config)
     tokio::time::sleep_until(end).await;
     let accounts = writers.finish(&mut report).await;
     cluster.wait_ready().await;
-    // The observers go on until all is equal.
+    // The observers continue until all nodes are equal.
     let equal = cluster.equal_rows_within(EQUAL_TIMEOUT).await;
     observers.finish(&mut report).await;
     if let Err(reason) = equal {
@@ -255,7 +255,7 @@ impl Observers {
     }
 }
 
-/// Looks at one server until it is stopped, whether that is up or not.
+/// Polls one server, whether or not it is up, until the observer is stopped.
 async fn observe(server: Server, stopped: watch::Receiver<bool>) -> Observed {
     let mut observed = Observed::default();
     let mut session = None;
@@ -281,8 +281,8 @@ async fn observe(server: Server, stopped: watch::Receiver<bool>) -> Observed {
     observed
 }
 
-/// Every acknowledged transaction is in the log once, none that was refused, and the hot tables of all nodes hold
-/// exactly what follows from the log.
+/// Checks that the log contains every acknowledged transaction once and no refused transaction, and that the hot tables
+/// of all nodes hold exactly the rows that follow from the log.
 async fn verify(
     servers: &[Server],
     workload: &Workload,

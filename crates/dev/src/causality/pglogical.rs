@@ -1,5 +1,5 @@
-//! The same observers on three servers with pglogical in all directions, whose apply workers are paused one after the
-//! other: they must report effects that are seen before their causes, or they would not find any.
+//! Runs the same observers on a pglogical mesh of three servers, whose apply workers are paused in turn. The observers
+//! must report causality violations there, which proves that they can detect them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,14 +24,14 @@ const APPLIERS: &str = "select pid from pg_stat_activity where backend_type like
     or application_name like 'pglogical apply%'";
 /// How long the set-up may take.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// For how long one apply worker stands still.
+/// How long one apply worker is paused.
 const PAUSE_MS: std::ops::Range<u64> = 200..800;
 
-/// Runs writers and observers on a mesh of three for `duration` and tells what was seen. Only the rows without unique
-/// values are written: pglogical stops at the first of their clashes.
+/// Runs writers and observers on a mesh of three for `duration` and reports the observations. Only rows without unique
+/// values are written, because pglogical stops at the first unique violation.
 ///
 /// # Errors
-/// pglogical is not installed, or the mesh cannot be made.
+/// pglogical is not installed, or the mesh cannot be created.
 pub async fn run(duration: Duration, workload: &Workload) -> Result<Report> {
     let workload =
         Workload { uniques: false, deletes: false, policies: false, steps: 1, ..*workload };
@@ -57,7 +57,7 @@ pub async fn run(duration: Duration, workload: &Workload) -> Result<Report> {
     Ok(report)
 }
 
-/// Lets one apply worker of a server stand still for a while.
+/// Pauses one apply worker of a server for a while.
 async fn pause_one(server: &Server) -> Result<()> {
     let appliers = server.try_rows(APPLIERS).await?;
     let (which, pause_ms) = {

@@ -1,4 +1,4 @@
-//! What an observer sees at one moment, and whether an effect is there without its cause.
+//! An observer's snapshot, and the check for effects that are visible without their causes.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result, bail};
 /// What a reader sees in one statement.
 pub(super) const SQL: &str = include_str!("snapshot.sql");
 
-/// What one reader saw at one moment.
+/// The snapshot of one reader.
 #[derive(Debug, Default)]
 pub(super) struct Snapshot {
-    /// How far each writer is, and what it had seen of the others.
+    /// Each writer's progress, and what it had seen of the other writers.
     progress: BTreeMap<i32, (i64, BTreeMap<i32, i64>)>,
-    /// Whose rows there are: table, writer, number.
+    /// The writers of the visible rows: table, writer, number.
     rows: Vec<(String, i32, i64)>,
 }
 
@@ -71,20 +71,20 @@ mod tests {
     }
 
     #[test]
-    fn a_causal_snapshot_violates_nothing() {
+    fn a_causal_snapshot_has_no_violations() {
         let rows = ["progress|101|5|{\"201\": 7}", "progress|201|7|{\"101\": 4}", "hot_row|101|5|"];
         assert!(violations(&rows).is_empty());
     }
 
     #[test]
-    fn an_effect_without_its_cause_is_found() {
+    fn an_effect_without_its_cause_is_detected() {
         let found = violations(&["progress|101|5|{\"201\": 8}", "progress|201|7|{}"]);
         assert!(found.len() == 1 && found[0].contains("transaction 8 of writer 201"), "{found:?}");
         assert_eq!(violations(&["progress|101|5|{\"201\": 1}"]).len(), 1);
     }
 
     #[test]
-    fn a_torn_transaction_is_found() {
+    fn a_torn_transaction_is_detected() {
         assert_eq!(violations(&["progress|101|5|{}", "hot_unique|101|6|"]).len(), 1);
     }
 }

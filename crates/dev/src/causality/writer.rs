@@ -1,4 +1,4 @@
-//! Writers on hot keys: each tells in every transaction what it had seen before it.
+//! Writers on hot keys. Each transaction records what its writer had seen before.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const RECONNECT: Duration = Duration::from_millis(100);
 /// How long a transaction may take before its outcome counts as unknown.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What one transaction does at most.
+/// The maximum number of steps in a transaction.
 pub(super) const STEPS_MAX: usize = 4;
 
 /// What a writer knows of its transactions.
@@ -98,7 +98,7 @@ impl Writer {
             Ok(Ok(rows)) if rows == ["t"] => Outcome::Acknowledged,
             Ok(Ok(_)) => Outcome::Nothing,
             Ok(Err(error)) => match error.as_db_error() {
-                // FATAL ends a session, perhaps between the commit and its answer.
+                // FATAL ends a session, possibly between the commit and its response.
                 Some(said) if said.severity() == "ERROR" => {
                     tracing::debug!("{}: {sql}: {}", self.server.name, words(&error));
                     Outcome::Refused

@@ -1,8 +1,8 @@
-//! How long clients cannot write when something happens to the primary, whether every transaction took effect
-//! completely or not at all, and whether all that was acknowledged is there afterwards.
+//! Measures how long clients cannot write after a fault on the primary, and checks that every transaction was atomic
+//! and that no acknowledged transaction was lost.
 //!
-//! The nodes and the clients are machines of their own (network namespaces), so a frozen or lost host cannot answer for
-//! the others, as it could where all share one address.
+//! The nodes and the clients run on separate machines (network namespaces), so a frozen or lost host cannot respond on
+//! behalf of the others, as it could if all shared one address.
 
 pub(crate) mod ledger;
 mod site;
@@ -24,13 +24,13 @@ use writers::{Writers, gap};
 
 /// How long a host stays frozen or cut off.
 const LOST_FOR: Duration = Duration::from_secs(3);
-/// How long is looked at after a failure.
+/// How long the cluster is observed after a failure.
 const LOOKED_FOR: Duration = Duration::from_millis(5_500);
 /// How long the clients write undisturbed before and after a fault.
 const CALM: Duration = Duration::from_millis(400);
-/// What took longer is told as the nodes have seen it.
+/// A longer pause is reported with the nodes' own view of it.
 const SLOW_MS: u64 = 1_500;
-/// How long the cluster may take until it is as before.
+/// How long the cluster may take to become healthy again.
 const WELL_WITHIN: Duration = Duration::from_secs(90);
 
 /// What happens to a node.
@@ -61,7 +61,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether somebody wants it: then no client may see an error.
+    /// Whether the operator initiates it, in which case no client may see an error.
     fn is_planned(self) -> bool {
         matches!(self, Self::Switchover | Self::Restart | Self::Update)
     }
@@ -125,9 +125,9 @@ pub struct Options {
     saturated: Option<u64>,
 }
 
-/// What one fault did.
+/// The effects of one fault.
 struct Seen {
-    /// The longest time without a write, of a client that is connected to another node, and of one to the lost node.
+    /// The longest write pause of a client connected to another node, and of a client connected to the lost node.
     others_ms: u64,
     own_ms: u64,
     errors: usize,
@@ -152,8 +152,8 @@ impl BusyLoops {
 /// Breaks the primary as the options specify, prints a table of the write pauses, and checks the data.
 ///
 /// # Errors
-/// The machines cannot be made, the cluster does not recover, a transaction took effect in part, or something that was
-/// acknowledged is not there.
+/// The machines cannot be created, the cluster does not recover, a transaction took effect in part, or an acknowledged
+/// transaction is missing.
 pub fn run(binary: &Binary, options: &Options) -> Result<()> {
     // The last machine is that of the clients.
     let Some(machines) = Machines::new(options.nodes + 1)? else {
@@ -229,7 +229,7 @@ fn update(site: &Site, binary: &Binary) -> Result<()> {
     site.said(1, &["verify"]).map(drop)
 }
 
-/// Keeps all processors busy: that is no reason for another primary.
+/// Keeps all processors busy, which must not cause a failover.
 fn saturate(site: &Site, writers: &Writers, minutes: u64) -> Result<()> {
     let (epoch, begun) = (site.epoch()?, Instant::now());
     let busy = BusyLoops::start();
@@ -267,7 +267,7 @@ fn mixed_fault(step: usize) -> Fault {
     *MAIN.get(step % 3).unwrap_or(others[step / 3 % others.len()])
 }
 
-/// Causes mixed faults until so many of them have changed the primary.
+/// Causes mixed faults until the requested number of them have changed the primary.
 fn mix(site: &Site, writers: &Writers, failovers: u32) -> Result<()> {
     let mut seen = BTreeMap::<_, Vec<_>>::new();
     let (mut step, mut count) = (0, 0);
@@ -336,7 +336,7 @@ fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
             if missing.is_empty() {
                 break;
             }
-            // A node that was away catches up.
+            // A node that was down catches up.
             ensure!(
                 Instant::now() < deadline,
                 "node {machine} lacks acknowledged rows: {missing:?}"
@@ -354,7 +354,7 @@ fn check_rows(site: &Site, history: &[workloads::Done]) -> Result<()> {
     Ok(())
 }
 
-/// Lets a fault happen to a machine, and pass if it does not by itself.
+/// Injects a fault on a machine, and removes it unless it ends automatically.
 fn cause(site: &Site, writers: &Writers, fault: Fault, hit: u8) -> Result<()> {
     let for_a_while = |lose: &dyn Fn(bool) -> Result<()>| {
         lose(true)?;

@@ -1,4 +1,4 @@
-//! A cluster whose nodes are machines of their own.
+//! A cluster whose nodes run on separate machines.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::ledger;
 use crate::machines::{Machines, PASSWORD, address};
 
-/// The machines with their nodes, which are ended when this is dropped.
+/// The machines with their nodes, which are stopped on drop.
 pub(super) struct Site {
     pub(super) machines: Machines,
     /// Machines 1 to `nodes` each run the node of the same number.
@@ -23,7 +23,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Makes the cluster, and waits until it is well.
+    /// Creates the cluster, and waits until it is healthy.
     pub(super) fn make(machines: Machines, nodes: u8, program: &Path) -> Result<Self> {
         let site = Self { machines, nodes, discarded: None };
         site.nodes().try_for_each(|machine| site.install(machine, program))?;
@@ -119,7 +119,7 @@ impl Site {
         Ok(self.command(machine, arguments).output()?)
     }
 
-    /// What a command says that succeeds.
+    /// Returns the output of a command that must succeed.
     pub(super) fn said(&self, machine: u8, arguments: &[&str]) -> Result<String> {
         let output = self.run(machine, arguments)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -132,7 +132,7 @@ impl Site {
         Ok(text(&output.stdout))
     }
 
-    /// Waits until every node finds the cluster healthy; answers the primary.
+    /// Waits until every node reports a healthy cluster, and returns the primary.
     pub(super) fn wait_well(&self, limit: Duration) -> Result<u8> {
         let deadline = Instant::now() + limit;
         loop {

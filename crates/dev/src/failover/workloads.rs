@@ -1,24 +1,24 @@
-//! What the clients do in turn, and the checkers that find what one server would never have answered.
+//! The clients' workloads, and the checkers that detect results that a single server could never return.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::ledger;
 
-/// A pair of lists is appended to for so many operations, so that lists stay short.
+/// The number of operations that append to one pair of lists, which keeps the lists short.
 const LISTS_LAST: i64 = 400;
-/// The operations of the banking clients have numbers from here on.
+/// The first operation number of the banking clients.
 const BANKING_FROM: i64 = 1 << 40;
 
 /// What an operation does. Its number decides that, and is the value that it writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Insert,
-    /// Moves money between two accounts, and answers the sum of all.
+    /// Moves money between two accounts, and returns the sum of all balances.
     Transfer,
-    /// Raises the register by one, and answers it.
+    /// Increments the register, and returns its value.
     Register,
-    /// Appends to one list, and answers that one and another.
+    /// Appends to one list, and returns that list and another.
     Append,
 }
 
@@ -37,7 +37,7 @@ fn keys(id: i64) -> [i64; 2] {
     [own, own ^ 1]
 }
 
-/// The requests of an operation. Advisory locks are one server's: with two primaries they keep nobody apart.
+/// The requests of an operation. Advisory locks are local to a server, so they exclude nothing with two primaries.
 pub(super) fn requests(id: i64) -> Vec<String> {
     let [own, other] = keys(id);
     match kind(id) {
@@ -63,7 +63,7 @@ pub(super) struct Done {
     pub(super) id: i64,
     pub(super) begun: Instant,
     pub(super) ended: Instant,
-    /// The numbers in each row of its answer.
+    /// The numbers in each row of its result.
     pub(super) rows: Vec<Vec<i64>>,
 }
 
@@ -89,7 +89,7 @@ pub(super) fn wrong_sums(history: &[Done]) -> usize {
     of(history, Kind::Transfer).filter(|done| done.rows[0][0] != 0).count()
 }
 
-/// How often each rule was broken that holds when no acknowledged transaction is lost.
+/// The number of violations of each rule that holds when no acknowledged transaction is lost.
 pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
     let (forks, in_cycles) = check_lists(history);
     [
@@ -100,7 +100,7 @@ pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
     ]
 }
 
-/// In the order of their values, no operation has the value of the last, or has ended before an earlier one began.
+/// In value order, no operation may repeat the previous value, or have ended before an earlier operation began.
 fn stale_registers(history: &[Done]) -> usize {
     let mut all: Vec<_> = of(history, Kind::Register).collect();
     all.sort_by_key(|done| done.rows[0][0]);
@@ -112,8 +112,8 @@ fn stale_registers(history: &[Done]) -> usize {
     all.windows(2).filter(is_stale).count()
 }
 
-/// All that was seen of a list must be beginnings of one order. From these orders follows which operation was before
-/// which; answers the lists without one, and the operations that cannot be put into a row.
+/// All observed states of a list must be prefixes of one order, and these orders imply an order of the operations.
+/// Returns the lists without such an order, and the operations that cannot be serialized.
 fn check_lists(history: &[Done]) -> (usize, usize) {
     let seen = || {
         of(history, Kind::Append).flat_map(|done| {
@@ -140,7 +140,7 @@ fn check_lists(history: &[Done]) -> (usize, usize) {
     (forked.len(), unsortable(&before))
 }
 
-/// How many operations are left when those are taken away, again and again, that have none before them.
+/// The number of operations that remain after repeatedly removing those without a predecessor.
 fn unsortable(before: &BTreeSet<(i64, i64)>) -> usize {
     let mut waits: BTreeMap<i64, usize> = BTreeMap::new();
     for (first, then) in before {
@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
 
-    /// One after the other.
+    /// A history in which the operations run sequentially.
     fn history(operations: &[(i64, &[&[i64]])]) -> Vec<Done> {
         let start = Instant::now();
         let done = |(second, (id, rows)): (u64, &(i64, &[&[i64]]))| {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn each_checker_finds_its_rule_broken_and_no_other() {
+    fn each_checker_detects_only_violations_of_its_own_rule() {
         let found = |operations| anomalies(&history(operations)).map(|(_, count)| count);
         assert_eq!(
             found(&[

@@ -1,4 +1,4 @@
-//! Clients that write all the time, each through a node of its own as long as that answers.
+//! Clients that write continuously, each through its own node for as long as that node responds.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -18,7 +18,7 @@ use crate::machines::{PASSWORD, address};
 
 /// How long a client waits for a new connection, and for a host that is gone, as with `tcp_user_timeout`.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often it may find the answer late while the host is there: that one has to end the waiting.
+/// How often a response may be late while the host is up, in which case the host must end the wait.
 const WAITS_MAX: usize = 30;
 /// Between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ struct Writer {
     is_banking: bool,
 }
 
-/// An error that the node has answered.
+/// An error that the node has returned.
 #[derive(Debug)]
 struct Told(String);
 
@@ -52,7 +52,7 @@ struct Log {
     error: String,
 }
 
-/// What the clients and the faults know of each other.
+/// The state shared between the clients and the fault injection.
 #[derive(Default)]
 struct Shared {
     stop: AtomicBool,
@@ -61,12 +61,12 @@ struct Shared {
     next: AtomicI64,
     /// How many transfers the banking clients have started.
     transfers: AtomicI64,
-    /// The machine that nobody reaches.
+    /// The machine that is unreachable.
     lost: AtomicU8,
     /// The machine whose client is to wait before its next COMMIT, and whether it does.
     caught: AtomicU8,
     is_caught: AtomicBool,
-    /// Grows when everybody is to go back to its own node.
+    /// Incremented when all clients must return to their own nodes.
     round: AtomicUsize,
 }
 
@@ -88,7 +88,7 @@ impl Writers {
             let network = File::open(site.machines.network(nodes + 1))?;
             let (all, own) = (shared.clone(), log.clone());
             threads.push(std::thread::spawn(move || {
-                // Only this thread's connections begin there.
+                // Only this thread's connections originate there.
                 move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(write(writer, &all, &own));
@@ -99,17 +99,17 @@ impl Writers {
         Ok(Self { shared, logs, threads })
     }
 
-    /// How many writes were answered by an error or not at all.
+    /// The number of writes that got an error or no response.
     pub(super) fn errors(&self) -> usize {
         self.shared.errors.load(Ordering::Relaxed)
     }
 
-    /// Everybody goes back to its own node.
+    /// Makes all clients return to their own nodes.
     pub(super) fn go_home(&self) {
         self.shared.round.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Nobody reaches this machine any more; 0 stands for none.
+    /// Marks this machine as unreachable; 0 stands for none.
     pub(super) fn lose(&self, machine: u8) {
         self.shared.lost.store(machine, Ordering::Relaxed);
     }
@@ -141,14 +141,14 @@ impl Writers {
             .join("; ")
     }
 
-    /// When each had its writes acknowledged: the clients of the nodes in order, then the banking clients.
+    /// The acknowledgement times of each client: the clients of the nodes in order, then the banking clients.
     pub(super) fn times(&self) -> Vec<Vec<Instant>> {
         let times =
             |log: &Arc<Mutex<Log>>| log.lock().acknowledged.iter().map(|done| done.ended).collect();
         self.logs.iter().map(times).collect()
     }
 
-    /// Ends them; answers what was acknowledged.
+    /// Stops the clients, and returns the acknowledged operations.
     pub(super) fn finish(self) -> Vec<Done> {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
@@ -178,14 +178,14 @@ async fn write(writer: Writer, shared: &Shared, log: &Mutex<Log>) {
             (machine, round) = (writer.home, now);
         }
         let next = machine % writer.nodes + 1;
-        // As with several hosts in libpq, it goes to the next one without an error.
+        // As with several hosts in libpq, the client tries the next host without an error.
         let Ok(client) = connect(machine).await else {
             machine = next;
             continue;
         };
         if let Err(error) = follow(writer, (&client, machine), shared, log).await {
             shared.errors.fetch_add(1, Ordering::Relaxed);
-            // Who is told of an error by its node stays there; else it goes to the next.
+            // A client that receives an error from its node stays there; otherwise it tries the next node.
             if !error.is::<Told>() {
                 machine = next;
             }
@@ -194,7 +194,7 @@ async fn write(writer: Writer, shared: &Shared, log: &Mutex<Log>) {
     }
 }
 
-/// Writes until something fails, or it is to go home.
+/// Writes until something fails, or until the client must return to its own node.
 async fn follow(
     writer: Writer,
     (client, machine): (&Client, u8),
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_time_without_a_write_is_found_wherever_it_is() {
+    fn the_longest_write_gap_is_found_at_the_start_middle_or_end() {
         let start = Instant::now();
         let at = |ms: &[u64]| -> Vec<Instant> {
             ms.iter().map(|ms| start + Duration::from_millis(*ms)).collect()

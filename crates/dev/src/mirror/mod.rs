@@ -1,5 +1,5 @@
-//! Whether three nodes end like one server: PostgreSQL's own regression tests run on one of them, then all are
-//! compared.
+//! Checks that three nodes end in the same state as one server: PostgreSQL's regression tests run on one node, and then
+//! all nodes are compared.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,14 +19,14 @@ mod state;
 
 pub use state::Kind;
 
-/// What waits in the quarantine of a node, by cause.
+/// The quarantined changes of a node, by cause.
 const QUARANTINE: &str = include_str!("quarantine.sql");
-/// The database on the plain server, made as the agents make theirs.
+/// The database on the plain server, created as the agents create theirs.
 const DATABASE: &str =
     "create database synapsedb template template0 encoding 'UTF8' lc_collate 'C' lc_ctype 'C'";
 /// How long the nodes may take until each has applied what the others have written.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long nodes that still differ may take to mend themselves.
+/// How long nodes that still differ may take to repair themselves.
 const MEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// How many differences of a kind are printed.
 const SHOWN: usize = 40;
@@ -48,16 +48,16 @@ pub struct Options {
     pub keep: bool,
 }
 
-/// What was found.
+/// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// What differs between the nodes.
     pub differences: BTreeMap<Kind, Vec<String>>,
-    /// What waits in the quarantine, with the node.
+    /// The quarantined changes, with their nodes.
     pub quarantined: Vec<String>,
     /// The reason for each node that is not ready at the end.
     pub out_of_service: Vec<String>,
-    /// How many files have printed something else than on a plain server.
+    /// The number of files whose output differs from that on a plain server.
     pub printed_otherwise: usize,
 }
 
@@ -101,7 +101,7 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
     Ok(())
 }
 
-/// Whether PostgreSQL's own tests are here or can be fetched.
+/// Whether PostgreSQL's regression tests are installed or can be fetched.
 ///
 /// # Errors
 /// Why not.
@@ -115,7 +115,7 @@ pub fn can_run() -> Result<()> {
 /// Runs the tests on a plain server and on node 1 of a fresh cluster, and compares both and all nodes.
 ///
 /// # Errors
-/// The tests cannot be run, or a node cannot be asked.
+/// The tests cannot be run, or a node cannot be queried.
 pub async fn compare(binary: &Binary, options: &Options) -> Result<Report> {
     let programs = programs(None)?;
     let source = suite::source(&programs, options.chosen.source.as_deref())?;

@@ -1,8 +1,8 @@
-//! What the tests print on a node, without what the cluster adds to any answer.
+//! The output of the tests on a node, without the lines that the cluster adds.
 
 use crate::regress::suite::Printed;
 
-/// Parts of lines that the cluster adds: its notices, and what `\d` says of its publication and of tables without keys.
+/// Parts of lines that the cluster adds: its notices, and the `\d` output for its publication and for keyless tables.
 const OWN_LINES: [&str; 16] = [
     " has no primary key: updates and deletes are replicated by whole rows, slowly",
     "HINT:  Add a primary key.",
@@ -22,7 +22,7 @@ const OWN_LINES: [&str; 16] = [
     "Replica Identity: FULL",
 ];
 
-/// The files that look at what the cluster has in a server, and what they find.
+/// The test files that inspect objects that the cluster installs in a server, and what they find.
 pub(super) const EXPECTED: [(&str, &str); 8] = [
     ("indexing", "that an index whose build failed cannot be attached"),
     ("advisory_lock", "the cluster's lock, while another file changes roles"),

@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::client::{Server, words};
 
-/// Statements that tell the digest of a table each.
+/// Statements that each return the digest of one table.
 const TABLES: &str = include_str!("tables.sql");
-/// What users have declared of the sequences.
+/// The declared parameters of the sequences.
 const SEQUENCES: &str = include_str!("sequences.sql");
 /// The users' roles.
 const ROLES: &str = include_str!("roles.sql");
@@ -19,13 +19,13 @@ const ROLES: &str = include_str!("roles.sql");
 /// What is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// An object, as `pg_dump` makes it anew.
+    /// An object, as `pg_dump` would re-create it.
     Object,
     /// The rows of a table or materialized view.
     Rows,
-    /// What was declared of a sequence.
+    /// The declared parameters of a sequence.
     Sequence,
-    /// A role with its rights, memberships and settings.
+    /// A role with its privileges, memberships and settings.
     Role,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Display for Kind {
 /// All that a node holds.
 pub(super) type State = BTreeMap<(Kind, String), String>;
 
-/// Asks a node; `server` is a superuser's.
+/// Reads the state of a node; `server` must log in as a superuser.
 pub(super) async fn take(programs: &Path, server: &Server) -> Result<State> {
     let mut state = State::new();
     for (name, text) in objects(&dump(programs, server)?) {
@@ -58,7 +58,7 @@ pub(super) async fn take(programs: &Path, server: &Server) -> Result<State> {
     for table in session.rows(TABLES).await.context("list the tables")? {
         let (name, rows) = match session.rows(&table).await {
             Ok(told) => told.concat().split_once('|').map(|(a, b)| (a.to_owned(), b.to_owned())),
-            // Its name stands in the statement.
+            // Its name appears in the statement.
             Err(error) => Some((table, words(&error))),
         }
         .context("a digest without a name")?;
@@ -94,14 +94,14 @@ fn objects(dump: &str) -> BTreeMap<String, String> {
             current = Some(name);
             continue;
         }
-        // A command of psql, such as \unrestrict, has a word of its own in every dump.
+        // A psql command such as \unrestrict has a different key in every dump.
         let is_told = !line.is_empty() && !line.starts_with("--") && !line.starts_with('\\');
         if let Some(name) = current.as_ref().filter(|_| is_told) {
             objects.entry(name.clone()).or_default().push(line);
         }
     }
     let text = |(name, mut lines): (String, Vec<&str>)| {
-        // Who was given something first is in no particular order.
+        // Grants appear in no particular order.
         if name.starts_with("ACL ") || name.starts_with("DEFAULT ACL ") {
             lines.sort_unstable();
         }
@@ -153,7 +153,7 @@ mod tests {
                         GRANT b;\nGRANT a;\n";
 
     #[test]
-    fn a_dump_is_read_by_object() {
+    fn a_dump_is_split_into_objects() {
         let objects = objects(DUMP);
         assert_eq!(
             objects["SEQUENCE public.s"],
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_node_has_alone_or_otherwise_is_told() {
+    fn missing_and_different_objects_are_reported() {
         let state = |entries: &[(Kind, &str, &str)]| -> State {
             let entry = |(kind, name, text): &(Kind, &str, &str)| {
                 ((*kind, (*name).to_owned()), (*text).to_owned())

@@ -1,14 +1,14 @@
-//! Asks a Prometheus every expression of every panel and alert.
+//! Evaluates the expression of every panel and alert on a Prometheus server.
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 
 use super::{ALERTS, DASHBOARDS, Query};
 
-/// Asks the Prometheus at `url` everything, and tells what has no data without a reason why.
+/// Evaluates all expressions on the Prometheus at `url`, and reports those that unexpectedly have no data.
 ///
 /// # Errors
-/// An expression is none, or has no data though it always should.
+/// An expression is invalid, or has no data although it always should.
 pub fn ask(url: &str) -> Result<()> {
     let panels =
         DASHBOARDS.iter().flat_map(|dashboard| dashboard.panels).flat_map(|panel| panel.queries);
@@ -45,7 +45,7 @@ pub fn ask(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// How many series an expression has now, or what Prometheus says is wrong with it.
+/// The current number of series of an expression, or the error that Prometheus returns.
 fn series(url: &str, expression: &str) -> Result<Result<usize, String>> {
     let endpoint = format!("{}/api/v1/query", url.trim_end_matches('/'));
     let url = reqwest::Url::parse_with_params(&endpoint, [("query", expression)])?;

@@ -1,6 +1,6 @@
 //! Prometheus' rules and Grafana's dashboards, written from one list: `cargo dev monitoring`.
 //!
-//! Every expression is asked of a real Prometheus in a test. One that may be without data says why.
+//! A test evaluates every expression on a real Prometheus. An expression that may have no data states the reason.
 
 mod ask;
 mod dashboards;
@@ -15,12 +15,12 @@ pub use ask::ask;
 pub use dashboards::DASHBOARDS;
 pub use rules::ALERTS;
 
-/// A question to Prometheus.
+/// A Prometheus query.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
     /// In PromQL.
     pub expression: &'static str,
-    /// How its lines are called, with labels in double braces.
+    /// The legend of its series, with labels in double braces.
     pub legend: &'static str,
     /// Why it may have no data on a healthy cluster; empty if it always has some.
     pub quiet: &'static str,
@@ -29,7 +29,7 @@ pub struct Query {
 /// A graph.
 #[derive(Clone, Copy, Debug)]
 pub struct Panel {
-    /// What is seen, for people.
+    /// The human-readable title.
     pub title: &'static str,
     /// Grafana's name of the unit.
     pub unit: &'static str,
@@ -42,24 +42,24 @@ pub struct Panel {
 pub struct Dashboard {
     /// The name of its file, and its address in Grafana.
     pub name: &'static str,
-    /// For people.
+    /// The human-readable title.
     pub title: &'static str,
     /// From the top left.
     pub panels: &'static [Panel],
 }
 
-/// A rule that calls somebody.
+/// An alerting rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Alert {
     /// Its name, which is the heading of its section in the manual, too.
     pub name: &'static str,
-    /// What it looks at: this has data on every healthy cluster, unless `quiet` says why not.
+    /// The monitored expression, which has data on every healthy cluster unless `quiet` gives a reason.
     pub watched: &'static str,
-    /// When it calls: what is put behind `watched`.
+    /// The firing condition, which is appended to `watched`.
     pub condition: &'static str,
-    /// How long that must hold.
+    /// How long the condition must hold.
     pub lasting: &'static str,
-    /// `critical` wakes somebody, `warning` waits for the morning.
+    /// `critical` needs immediate attention; `warning` can wait until the morning.
     pub severity: &'static str,
     /// A sentence, with labels in double braces.
     pub summary: &'static str,
@@ -83,7 +83,7 @@ pub fn files() -> Vec<(String, String)> {
 /// Writes all files.
 ///
 /// # Errors
-/// The disk refuses.
+/// A file cannot be written.
 pub fn write(root: &Path) -> Result<()> {
     for (path, text) in files() {
         let file = root.join(&path);
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_files_are_those_of_this_list() {
+    fn generated_monitoring_files_are_up_to_date() {
         let root = crate::binary::root();
         for (path, text) in files() {
             let there = std::fs::read_to_string(root.join(&path)).unwrap_or_default();

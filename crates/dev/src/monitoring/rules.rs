@@ -1,4 +1,4 @@
-//! What calls somebody.
+//! The alerting rules.
 
 use super::{ALERTS_PAGE, Alert};
 
@@ -277,7 +277,7 @@ pub const ALERTS: &[Alert] = &[
     },
 ];
 
-/// As Prometheus reads them.
+/// The rules in Prometheus' file format.
 pub(super) fn text() -> String {
     let mut text =
         "# Written by `cargo dev monitoring`.\ngroups:\n  - name: synapsedb\n    rules:\n"
@@ -285,7 +285,7 @@ pub(super) fn text() -> String {
     for alert in ALERTS {
         let Alert { name, watched, condition, lasting, severity, summary, .. } = alert;
         let anchor = name.to_lowercase();
-        // A text of JSON is one of YAML, too.
+        // A JSON string is also a valid YAML string.
         let quoted = |text: String| serde_json::Value::String(text).to_string();
         for line in [
             format!("      - alert: {name}"),

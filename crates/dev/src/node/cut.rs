@@ -1,4 +1,4 @@
-//! Cuts between a node's agent and its peers.
+//! Network partitions between a node's agent and its peers.
 
 use anyhow::anyhow;
 
@@ -9,7 +9,7 @@ impl Node {
     /// Whether this machine allows [`Node::cut_off`].
     ///
     /// # Errors
-    /// What is missing, to be said by a test that is skipped for it.
+    /// The missing prerequisite, which a skipped test reports.
     pub fn can_be_cut_off(&self) -> Result<(), String> {
         self.group.as_ref().map(|_| ()).map_err(Clone::clone)
     }

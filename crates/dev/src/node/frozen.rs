@@ -1,15 +1,15 @@
-//! A node's PostgreSQL server that stands still while its agent runs.
+//! Freezes a node's PostgreSQL server while its agent runs.
 
 use rustix::process::Signal;
 
 use super::{KILL_TIMEOUT, Node};
 use crate::process;
 
-/// The processes, which go on when this is dropped.
+/// The frozen processes, which resume on drop.
 pub struct Frozen(Vec<u32>);
 
 impl Node {
-    /// Stops the postmaster and all its sessions (SIGSTOP), until the answer is dropped.
+    /// Stops the postmaster and all its sessions (SIGSTOP), until the returned value is dropped.
     ///
     /// # Panics
     /// When no server runs.

@@ -1,4 +1,4 @@
-//! The link between two agents, cut while both go on with everybody else.
+//! Cuts the link between two agents, while both stay connected to all other agents.
 
 use anyhow::anyhow;
 
@@ -6,7 +6,7 @@ use super::Node;
 use crate::firewall::Cut;
 
 impl Node {
-    /// Drops everything between this agent and one other, until the answer is dropped.
+    /// Drops all packets between this agent and one other, until the returned value is dropped.
     ///
     /// # Panics
     /// When this machine does not allow it, see [`Node::can_be_cut_off`].

@@ -9,7 +9,7 @@ impl Node {
     /// Whether this machine allows [`Node::own_clock`].
     ///
     /// # Errors
-    /// What is missing, to be said by a test that is skipped for it.
+    /// The missing prerequisite, which a skipped test reports.
     pub fn can_have_own_clock() -> Result<(), String> {
         clock::library().map(drop).map_err(|error| format!("{error:#}"))
     }
@@ -31,7 +31,7 @@ impl Node {
         self.set_clock(ahead_ms);
     }
 
-    /// Sets the clock of a node that has one of its own, at once, whether the node runs or not.
+    /// Sets the node's own clock immediately, whether or not the node runs.
     ///
     /// # Panics
     /// When it has none, or the file cannot be written.
@@ -39,7 +39,7 @@ impl Node {
         self.change_clock(|clock| clock.set(ahead_ms));
     }
 
-    /// Lets the clock of a node that has one of its own stand still at a second since 1970, until it is set.
+    /// Stops the node's own clock at a Unix time in seconds, until it is set again.
     ///
     /// # Panics
     /// When it has none, or the file cannot be written.

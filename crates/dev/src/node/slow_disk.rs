@@ -1,4 +1,4 @@
-//! A slow disk for an agent: a library, loaded into it, lets each of its flushes take longer.
+//! A slow disk for an agent: a preloaded library delays each of its flushes.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ pub(crate) struct SlowDisk {
 }
 
 impl Node {
-    /// Lets every flush of the agent to its disk take so much longer, from its next start on. Its server's disk stays
-    /// as it is if the server runs already.
+    /// Adds this delay to every disk flush of the agent, from its next start on. A server that is already running is
+    /// not affected.
     ///
     /// # Panics
     /// When there is no C compiler.
@@ -28,7 +28,7 @@ impl Node {
         }
     }
 
-    /// Lets no flush to its [slow disk](Node::slow_disk) end, or all again.
+    /// Blocks or unblocks all flushes to its [slow disk](Node::slow_disk).
     ///
     /// # Panics
     /// When the node has no slow disk.
@@ -38,7 +38,7 @@ impl Node {
         disk.latency.set_sync(if hangs { Duration::MAX } else { disk.flush });
     }
 
-    /// What makes its agent's clock or disk another than this machine's. One of the two at a time.
+    /// The environment that gives the agent its own clock or its own disk, but not both.
     pub(super) fn own_environment(&self) -> Vec<(&'static str, String)> {
         let clock = self.clock.lock();
         let disk = self.disk.lock();

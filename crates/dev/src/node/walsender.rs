@@ -1,4 +1,4 @@
-//! The server process that reads the WAL for the agent: it may stand still.
+//! Pauses and resumes the server process that reads the WAL for the agent.
 
 use rustix::process::Signal;
 
@@ -6,7 +6,7 @@ use super::Node;
 use crate::process;
 
 impl Node {
-    /// Stops the time (SIGSTOP) of the server process that reads the WAL for the agent: nothing more is decoded.
+    /// Pauses (SIGSTOP) the server process that reads the WAL for the agent, so that nothing more is decoded.
     ///
     /// # Panics
     /// When there is none.
@@ -14,7 +14,7 @@ impl Node {
         process::pause(self.walsender().await);
     }
 
-    /// Lets it go on.
+    /// Resumes that process.
     ///
     /// # Panics
     /// When there is none.

@@ -1,4 +1,4 @@
-//! PostgreSQL's own regression tests: fetched, made ready, and run on a server.
+//! Fetches and prepares PostgreSQL's regression tests, and runs them on a server.
 //!
 //! They are PostgreSQL's sources, which are fetched when they are needed and kept in the user's cache; nothing of them
 //! is part of this tree.
@@ -16,13 +16,13 @@ use crate::client::Server;
 
 /// Fetches the sources of a package from the distribution.
 const FETCH: &str = include_str!("../../../../scripts/fetch-source.sh");
-/// Makes the superuser that the tests are run by.
+/// Creates the superuser that runs the tests.
 pub(crate) const SUPERUSER: &str = include_str!("superuser.sql");
-/// The settings that PostgreSQL's own program gives the database of the tests.
+/// The settings that `pg_regress` gives the database of the tests.
 const SETTINGS: &str = include_str!("settings.sql");
 /// The superuser and its password.
 const USER: &str = "postgres";
-/// Libraries of PostgreSQL that the tests load, beside their own.
+/// Libraries of PostgreSQL that the tests load in addition to their own.
 const LIBRARIES: [&str; 2] = ["autoinc.so", "refint.so"];
 /// Runs each test on another node.
 const TURNS: &str = include_str!("turns.sh");
@@ -48,7 +48,7 @@ pub struct Chosen {
 /// What one run printed, by test.
 pub(crate) type Printed = BTreeMap<String, String>;
 
-/// A run, with the folder whose libraries the server's functions need as long as it runs.
+/// A run, with the directory whose libraries the server's functions need while the server runs.
 pub(crate) struct Run {
     pub(crate) printed: Printed,
     _work: tempfile::TempDir,
@@ -74,7 +74,7 @@ pub(crate) fn source(programs: &Path, root: Option<&Path>) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// PostgreSQL's sources in the cache, fetched if they are not there.
+/// PostgreSQL's sources in the cache, fetched if they are missing.
 fn fetched(programs: &Path) -> Result<PathBuf> {
     let major = crate::postgres::major_version(programs)?.to_string();
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
@@ -89,8 +89,8 @@ fn fetched(programs: &Path) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Prints which tests have printed something else, with the first lines of each difference, and answers how many. All
-/// that they printed is kept in `folder`, as `SIDE/TEST.out`.
+/// Prints the tests whose output differs, with the first lines of each difference, and returns their number. Their
+/// complete output is kept in `folder`, as `SIDE/TEST.out`.
 pub(crate) fn compare(
     (expected_side, expected): (&str, &Printed),
     (found_side, found): (&str, &Printed),
@@ -119,7 +119,7 @@ fn keep(folder: &Path, test: &str, printed: &str) -> Result<()> {
     fs::write(folder.join(format!("{test}.out")), printed).context("keep what a test has printed")
 }
 
-/// Lines that only the one or only the other has, as a diff without its order.
+/// The lines that only one side has, as an unordered diff.
 fn lines<'a>(expected: &'a str, found: &'a str) -> Vec<(char, &'a str)> {
     let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
     found.lines().for_each(|line| *counts.entry(line).or_default() += 1);
@@ -173,7 +173,7 @@ fn prepare(programs: &Path, source: &Path) -> Result<tempfile::TempDir> {
     Ok(work)
 }
 
-/// Runs the named tests, or all, on a server, and answers what each has printed.
+/// Runs the named tests, or all, on a server, and returns the output of each.
 pub(crate) async fn run(
     programs: &Path,
     source: &Path,
@@ -218,7 +218,7 @@ pub(crate) async fn run_in_turn(
     }
 }
 
-/// PostgreSQL's program that runs the tests.
+/// The path of `pg_regress`.
 pub(crate) fn runner(programs: &Path) -> Result<PathBuf> {
     let program = programs.with_file_name("lib").join("pgxs/src/test/regress/pg_regress");
     if !program.is_file() {
@@ -227,7 +227,7 @@ pub(crate) fn runner(programs: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Runs PostgreSQL's program; that tests fail against its own files means nothing here.
+/// Runs `pg_regress`. Failures against its own expected files are irrelevant here.
 fn regress(programs: &Path, work: &Path, server: &Server, tests: &[String]) -> Result<()> {
     let program = runner(programs)?;
     let mut command = Command::new(&program);
@@ -253,7 +253,7 @@ fn regress(programs: &Path, work: &Path, server: &Server, tests: &[String]) -> R
         command.arg("test_setup").args(tests);
     }
     let run = command.output().with_context(|| format!("run {}", program.display()))?;
-    // From PostgreSQL 16 on the summary of failures is on the other channel.
+    // From PostgreSQL 16 on, the summary of failures goes to the other output stream.
     let said = [run.stdout, run.stderr].concat();
     let said = String::from_utf8_lossy(&said);
     let summary =
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_that_only_one_side_has() {
+    fn lines_present_on_only_one_side_are_listed() {
         assert!(lines("a\nb\n", "a\nb\n").is_empty());
         assert_eq!(lines("a\nb\nb\n", "b\nc\n"), [('-', "a"), ('-', "b"), ('+', "c")]);
     }

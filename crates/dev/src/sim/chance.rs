@@ -1,4 +1,4 @@
-//! Chance that is the same for the same seed, on every machine and in every version.
+//! Random numbers that are the same for the same seed, on every machine and in every version.
 
 /// SplitMix64 (Steele, Lea, Flood 2014): small, and good enough to choose faults.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ impl Chance {
         self.next() % limit.max(1)
     }
 
-    /// Whether something that happens `percent` times in a hundred happens now.
+    /// Returns true with a probability of `percent` percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
@@ -33,7 +33,7 @@ impl Chance {
         low + self.below(high.abs_diff(low)) as i64
     }
 
-    /// One of these, of which there is at least one.
+    /// A random element of a non-empty slice.
     pub fn one_of<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.below(all.len() as u64) as usize]
     }

@@ -1,5 +1,5 @@
-//! Every order of delivery of every history up to a size: all nodes end as the definition says, and are as it says at
-//! every moment before.
+//! Checks every delivery order of every history up to a size: all nodes must match the definition at the end and after
+//! every step.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -86,7 +86,7 @@ fn longer(rules: &Rules, history: &History, statements: &[Statement]) -> Vec<His
             sees.advance(origin, Lsn(own));
             let shown = defined(rules, &known(history, &sees));
             for statement in statements {
-                // Values that differ between writers and do not grow with them.
+                // Values that differ between writers and are not ordered like the writers.
                 let value = number * 10 % 7 + 10 * number;
                 let statement = match *statement {
                     Statement::Update(key, 2, _) => Statement::Update(key, 2, -value),
@@ -104,8 +104,8 @@ fn longer(rules: &Rules, history: &History, statements: &[Statement]) -> Vec<His
     all
 }
 
-/// Delivers a history in every causal order, and compares the node after every step with the definition and with what
-/// another order has led to. Answers how many steps there were, or what differs.
+/// Delivers a history in every causal order, and after every step compares the node with the definition and with the
+/// result of other orders. Returns the number of steps, or the difference.
 fn deliver_in_every_order(
     rules: &Rules,
     breakage: Breakage,
@@ -146,7 +146,7 @@ fn deliver_in_every_order(
     Ok(steps)
 }
 
-/// [`deliver_in_every_order`] for a table without a policy of its own, where a node remembers less.
+/// [`deliver_in_every_order`] for a table without its own policy, for which a node retains less history.
 fn deliver_plainly(forgets_truncated: bool, history: &History) -> Result<usize, String> {
     let rules = &Rules::all()[0];
     let node = Plain::new(rules.clone(), forgets_truncated);
@@ -172,7 +172,7 @@ fn deliver_plainly(forgets_truncated: bool, history: &History) -> Result<usize, 
     Ok(steps)
 }
 
-/// No two rows of a node may ever have one unique value.
+/// No two rows of a node may ever have the same unique value.
 fn has_unique_values(rules: &Rules, history: &History) -> bool {
     let rows = defined(rules, &history.iter().collect::<Vec<_>>());
     [0, 1].iter().all(|&column| {
@@ -197,7 +197,7 @@ fn check_all(
     let (mut count, mut steps) = (0, 0);
     for done in 0..size {
         if done + 1 == size {
-            // The last size is that of the histories with the row that is there before.
+            // The last size is that of the histories with a preexisting row.
             histories.retain(|history| history.len() > done);
         }
         let all = histories.iter().flat_map(|history| longer(rules, history, &statements));
@@ -223,40 +223,40 @@ fn every_small_history_ends_as_defined_in_every_order(rules: &Rules) {
     }
 }
 
-// One test for each, so that they run beside each other.
+// One test per policy, so that they run concurrently.
 
 #[test]
-fn last_write_wins_is_as_defined() {
+fn last_write_wins_matches_its_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[0]);
 }
 
 #[test]
-fn delta_columns_are_as_defined() {
+fn delta_columns_match_their_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[1]);
 }
 
 #[test]
-fn first_write_wins_is_as_defined() {
+fn first_write_wins_matches_its_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[2]);
 }
 
 #[test]
-fn origin_wins_is_as_defined() {
+fn origin_wins_matches_its_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[3]);
 }
 
 #[test]
-fn merged_columns_are_as_defined() {
+fn merged_columns_match_their_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[4]);
 }
 
 #[test]
-fn a_function_is_as_defined() {
+fn a_conflict_function_matches_its_definition() {
     every_small_history_ends_as_defined_in_every_order(&Rules::all()[5]);
 }
 
 #[test]
-fn what_is_left_out_is_found() {
+fn omitting_a_rule_is_detected() {
     let rules = &Rules::all()[0];
     for breakage in [
         Breakage { without_tombstones: true, ..Breakage::default() },
@@ -268,7 +268,7 @@ fn what_is_left_out_is_found() {
 }
 
 #[test]
-fn a_table_without_a_policy_is_as_defined_though_less_is_remembered() {
+fn a_table_without_a_policy_matches_the_definition_with_less_history() {
     let rules = &Rules::all()[0];
     let steps = check_all(rules, 3, |history| deliver_plainly(false, history));
     assert!(steps.as_ref().is_ok_and(|(_, steps)| *steps > 100_000), "{steps:?}");

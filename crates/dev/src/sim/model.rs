@@ -1,5 +1,5 @@
-//! The definition of convergence: the rows of a node as a pure function of the transactions that it knows, whatever
-//! the order in which it met them. Slow and plain on purpose; nothing of the engine is used here.
+//! The definition of convergence: the rows of a node as a pure function of the transactions that it knows, regardless
+//! of their arrival order. Deliberately slow and simple; it uses no code of the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,22 +12,22 @@ use synapsedb_core::version::{RowVersion, VersionVector};
 pub const COLUMNS: u16 = 4;
 /// The first columns have a unique index each; the others have none.
 pub const UNIQUE: u16 = 2;
-/// The column that adds up in a table with a delta column.
+/// The column that is summed in a table with a delta column.
 pub const DELTA: u16 = 3;
 
 /// A primary key.
 pub type Key = u8;
-/// The columns of a row beside its primary key.
+/// The columns of a row other than its primary key.
 pub type Row = [i64; COLUMNS as usize];
-/// What a node shows.
+/// The visible rows of a node.
 pub type Rows = BTreeMap<Key, Row>;
 
-/// What settles concurrent writes on the one table of the model.
+/// The rules that resolve concurrent writes on the model's only table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// The policy.
     pub policy: Policy,
-    /// Whether column [`DELTA`] adds up.
+    /// Whether column [`DELTA`] is summed.
     pub sums: bool,
 }
 
@@ -38,24 +38,24 @@ pub struct RowChange {
     pub key: Key,
     /// What was done.
     pub effect: Effect,
-    /// The row after it.
+    /// The row after the change.
     pub row: Option<Row>,
-    /// The columns that were changed, all of them by an insert.
+    /// The changed columns; an insert changes all of them.
     pub changed: BTreeSet<u16>,
-    /// New − old of column [`DELTA`], by an update.
+    /// For an update, new − old of column [`DELTA`].
     pub difference: i64,
 }
 
-/// A committed transaction: of one statement.
+/// A committed transaction that consists of one statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Who wrote and when.
+    /// The writer and the commit time.
     pub version: RowVersion,
     /// What the writer had seen of the other nodes.
     pub seen: VersionVector,
     /// What it did to rows.
     pub changes: Vec<RowChange>,
-    /// Whether it emptied the table.
+    /// Whether it truncated the table.
     pub truncates: bool,
 }
 
@@ -74,7 +74,7 @@ impl Rules {
         ]
     }
 
-    /// The unique values that a change takes: all that the row has, or where columns are merged, those it changed.
+    /// The unique values that a change claims: all values of the row or, if columns are merged, the changed ones.
     pub fn claims(&self, change: &RowChange) -> Vec<(u16, i64)> {
         let Some(row) = change.row else { return Vec::new() };
         let merges = self.policy == Policy::MergeColumns;
@@ -83,7 +83,7 @@ impl Rules {
     }
 }
 
-/// The user's function of the model: the row with more in the last column but one; a row that is gone gives way.
+/// The model's user-defined function: the row with the larger next-to-last column wins, and a deleted row loses.
 pub fn more(first: Option<Row>, second: Option<Row>) -> Option<Row> {
     match (first, second) {
         (Some(first), Some(second)) if first[2] >= second[2] => Some(first),
@@ -93,7 +93,7 @@ pub fn more(first: Option<Row>, second: Option<Row>) -> Option<Row> {
 }
 
 impl Transaction {
-    /// Whether the writer had seen the other one (or is it).
+    /// Whether this transaction had seen the other transaction, or is that transaction.
     pub fn covers(&self, other: RowVersion) -> bool {
         match self.version.origin == other.origin {
             true => self.version.lsn >= other.lsn,
@@ -125,7 +125,7 @@ impl Written<'_> {
     }
 }
 
-/// The rows that a node shows that knows exactly these transactions (which are causally closed).
+/// The visible rows of a node that knows exactly these transactions, which are causally closed.
 pub fn defined(rules: &Rules, known: &[&Transaction]) -> Rows {
     let mut writes: BTreeMap<Key, Vec<Written<'_>>> = BTreeMap::new();
     for transaction in known {

@@ -1,4 +1,4 @@
-//! A pure node of the simulation: its rows, its spools, its clock, and what it has heard of the others.
+//! A pure node of the simulation: its rows, its spools, its clock, and its knowledge of the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,29 +13,29 @@ use super::replica::{Durable, Replica};
 
 /// How far ahead of the local clock a transaction is waited for.
 pub(super) const CLOCK_SKEW_MAX_US: i64 = 500_000;
-/// How many transactions one answer carries.
+/// How many transactions one response carries.
 const BATCH: usize = 4;
 
-/// How a node works: `Default` is as it should, the rest is broken on purpose.
+/// How a node works: `Default` is correct, and every other value is deliberately broken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rigging {
-    /// Transactions are applied before what they had seen.
+    /// Transactions are applied before their dependencies.
     pub without_causal_delivery: bool,
     /// Transactions are applied before the local clock has reached their commit time.
     pub without_commit_wait: bool,
-    /// What is forgotten when.
+    /// When writes are pruned.
     pub forget: Forget,
 }
 
-/// When a write is forgotten.
+/// When a write is pruned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Forget {
     /// When every transaction that may still be applied here has seen it.
     #[default]
     Stable,
-    /// When every member has applied it, though transactions from before that may still be on their way.
+    /// When every member has applied it, although earlier transactions may still be in flight.
     Applied,
-    /// At once.
+    /// Immediately.
     AtOnce,
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Spool {
     /// How many transactions have been dropped from the front.
     dropped: u64,
     transactions: VecDeque<Transaction>,
-    /// How many of all are durable.
+    /// How many of all transactions are durable.
     synced: u64,
-    /// Up to this position there is nothing else, and what the origin had seen there.
+    /// The position up to which no further transaction exists, and what the origin had seen at that position.
     checkpoint: Option<(Lsn, VersionVector)>,
 }
 
@@ -81,7 +81,7 @@ pub(super) struct Request {
     pub acknowledged: VersionVector,
 }
 
-/// What answers it.
+/// The response to a request.
 #[derive(Clone, Debug)]
 pub(super) struct Answer {
     pub origin: NodeId,
@@ -96,11 +96,11 @@ pub(super) struct Node {
     members: Vec<NodeId>,
     rigging: Rigging,
     pub replica: Replica,
-    /// What has been committed and applied here, the own transactions too.
+    /// What has been committed and applied here, including the node's own transactions.
     pub applied: VersionVector,
     durable: (Durable, VersionVector),
     pub spools: BTreeMap<NodeId, Spool>,
-    /// What each member needs no more.
+    /// What each member no longer needs.
     acknowledged: BTreeMap<NodeId, VersionVector>,
     /// What every further transaction of an origin will have seen.
     seen: BTreeMap<NodeId, VersionVector>,
@@ -133,8 +133,8 @@ impl Node {
         Timestamp(now_us + self.clock_offset_us)
     }
 
-    /// The version of a local transaction that commits now, and what it has seen; `None` while the clock, which was set
-    /// back, has not caught up with what is here.
+    /// The version of a local transaction that commits now, and what it has seen. `None` while a clock that was set
+    /// back has not caught up with the commits on this node.
     pub(super) fn next_version(&self, now_us: i64) -> Option<(RowVersion, VersionVector)> {
         let clock = self.clock(now_us);
         if clock <= self.latest && !self.rigging.without_commit_wait {
@@ -166,7 +166,7 @@ impl Node {
 
     /// Applies the next transaction of `origin` if it may be applied now, and returns it.
     pub(super) fn apply_next(&mut self, origin: NodeId, now_us: i64) -> Option<Transaction> {
-        // What was applied before a crash and is no longer in the spools is not remembered: it is fetched first.
+        // Transactions applied before a crash but missing from the spools are not retained, so they are fetched first.
         if self.spools.iter().any(|(origin, spool)| spool.end() < self.applied.get(*origin)) {
             return None;
         }
@@ -189,7 +189,7 @@ impl Node {
         })
     }
 
-    /// What the origins had seen where there is nothing else of them.
+    /// Advances to what each origin had seen at its checkpoint, where it has no further transactions.
     pub(super) fn pass_checkpoints(&mut self) {
         for (origin, spool) in &mut self.spools {
             if let Some((lsn, vector)) = &spool.checkpoint
@@ -209,7 +209,7 @@ impl Node {
         self.spools.values_mut().for_each(|spool| spool.synced = spool.end().0);
     }
 
-    /// What this node needs no more from others: it is durable in its rows and in its spools.
+    /// What this node no longer needs from its peers, because it is durable in its rows and in its spools.
     fn own_acknowledged(&self) -> VersionVector {
         let durable = |origin: NodeId| {
             let synced = self.spools.get(&origin).map_or(0, |spool| spool.synced);
@@ -223,7 +223,7 @@ impl Node {
         Request { origin, after, acknowledged: self.own_acknowledged() }
     }
 
-    /// Answers a request of a peer.
+    /// Responds to a request of a peer.
     ///
     /// # Errors
     /// The spool begins too late: the peer would have to be re-seeded.
@@ -284,11 +284,11 @@ impl Node {
             && self.others().all(|member| has(self.acknowledged.get(&member)))
     }
 
-    /// Drops from memory and from the spools what is needed no more.
+    /// Prunes from memory and from the spools what is no longer needed.
     pub(super) fn forget(&mut self) {
         let spooled = self.spools.values().flat_map(|spool| &spool.transactions);
         let unstable = spooled.map(|transaction| transaction.version);
-        // In the order of versions: what takes a value is remembered as long as what loses it.
+        // In version order: the write that takes a value is retained as long as the write that loses it.
         let horizon = unstable.filter(|version| !self.is_stable(*version)).min();
         let forgotten = |version: RowVersion| match self.rigging.forget {
             Forget::Stable => horizon.is_none_or(|horizon| version < horizon),
@@ -319,7 +319,7 @@ impl Node {
         }
     }
 
-    /// The process ends without warning, perhaps the server too, and all that was not durable is gone.
+    /// The process crashes, possibly with the server, and everything that was not durable is lost.
     pub(super) fn crash(&mut self, server_too: bool) {
         self.up = false;
         self.acknowledged.clear();
@@ -330,7 +330,7 @@ impl Node {
         }
     }
 
-    /// The start after it: the index is made again from the spools.
+    /// The restart after a crash: the index is rebuilt from the spools.
     pub(super) fn recover(&mut self) {
         self.up = true;
         let (rows, applied) = self.durable.clone();

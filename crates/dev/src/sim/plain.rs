@@ -1,6 +1,6 @@
-//! A pure node whose table has no policy of its own, as the product has it: of the writes on a row only the last is
-//! there, by its version. Of those that left no row, deletes are remembered, and what truncates took is found in what
-//! the node was sent. [`synapsedb_core::conflict`] decides.
+//! A pure node whose table has no policy of its own, as in the product: of the writes on a row, only the latest by
+//! version is stored. Among the writes that left no row, deletes are retained, and truncated rows are looked up in the
+//! transactions that the node has received. [`synapsedb_core::conflict`] decides.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use synapsedb_core::version::RowVersion;
 
 use super::model::{Key, Row, RowChange, Rows, Rules, Transaction};
 
-/// The rows of a node, and what it remembers beside them.
+/// The rows of a node, and the history that it retains.
 #[derive(Clone, Debug)]
 pub struct Plain {
     rules: Rules,
-    /// Whether nobody looks for what truncates took, which does not end alike everywhere.
+    /// Whether truncated rows are not looked up, which makes the nodes diverge.
     forgets_truncated: bool,
     rows: BTreeMap<Key, (RowVersion, Row)>,
     deleted: BTreeMap<Key, RowVersion>,
@@ -66,7 +66,7 @@ impl Plain {
         *deleted = version.max(*deleted);
     }
 
-    /// The latest write on a row that a truncate took which the writer had not seen.
+    /// The latest write on a row that was removed by a truncate that the writer had not seen.
     fn truncated(&self, key: Key, writer: &Transaction) -> Option<RowVersion> {
         let truncates = self.applied.iter().filter(|by| by.truncates && !writer.covers(by.version));
         let wrote = |by: &&Transaction| {
@@ -104,7 +104,7 @@ impl Plain {
         }
     }
 
-    /// The earlier row that has this unique value under another key goes.
+    /// Removes the earlier row that has this unique value under another key.
     fn oust(&mut self, (column, value): (u16, i64), key: Key, version: RowVersion) {
         let holds = |other: Key, row: &Row| other != key && row[usize::from(column)] == value;
         let holders = self.rows.iter().filter(|(other, (_, row))| holds(**other, row));

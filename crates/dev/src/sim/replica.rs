@@ -1,5 +1,5 @@
-//! The rows of one pure node and what it remembers of recent writes: the engine of the simulation, which makes each row
-//! what `synapsedb_core::policy` says, one transaction after the other.
+//! The rows of one pure node and its history of recent writes. This is the engine of the simulation: it applies one
+//! transaction at a time, and sets each row as `synapsedb_core::policy` specifies.
 
 use std::collections::BTreeMap;
 
@@ -8,16 +8,16 @@ use synapsedb_core::version::{RowVersion, VersionVector};
 
 use super::model::{DELTA, Key, Row, RowChange, Rows, Rules, Transaction, UNIQUE, more};
 
-/// What is left out on purpose, so that the checkers can be seen to find it.
+/// Rules that are deliberately omitted, to show that the checkers detect the omission.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Breakage {
-    /// Deletes are not remembered.
+    /// Deletes are not retained.
     pub without_tombstones: bool,
-    /// Only the row that holds a unique value now claims it, not one that has moved on.
+    /// Only the row that currently holds a unique value claims it, not a row that held it earlier.
     pub claims_of_present_rows_only: bool,
 }
 
-/// A write that is remembered.
+/// A retained write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Known {
     seen: VersionVector,
@@ -34,10 +34,10 @@ struct Fate {
     truncated: bool,
 }
 
-/// What a write decides of a row.
+/// The part of a row that a write determines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
-    /// Whether it is there, and all that nobody else decides.
+    /// Whether the row exists, and everything that no other write determines.
     Whole,
     /// A unique column of a table whose columns are merged.
     Column(u16),
@@ -45,7 +45,7 @@ enum Part {
     Head(RowVersion),
 }
 
-/// A write that decides a part of a row, which is durable with the row.
+/// A write that determines a part of a row. It is durable with the row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Decider {
     version: RowVersion,
@@ -54,7 +54,7 @@ struct Decider {
     fate: Fate,
 }
 
-/// A row, or what is kept of one that is not shown.
+/// A row, or the retained state of a row that is not visible.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Stored {
     content: Option<Row>,
@@ -100,13 +100,13 @@ impl Replica {
         shown.flatten().collect()
     }
 
-    /// What is durable of it.
+    /// The durable part of the state.
     pub fn durable(&self) -> Durable {
         self.rows.clone()
     }
 
-    /// After a crash: the durable rows, and the index made of the transactions that the spools still hold, of those
-    /// that have been applied, causes first.
+    /// After a crash: the durable rows, and an index that is rebuilt, causes first, from the applied transactions that
+    /// the spools still hold.
     pub fn recover<'t>(
         &mut self,
         durable: Durable,
@@ -119,12 +119,12 @@ impl Replica {
         }
     }
 
-    /// The writes that are remembered.
+    /// The retained writes.
     pub fn versions(&self) -> Vec<RowVersion> {
         self.known.values().flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// How many writes are remembered.
+    /// The number of retained writes.
     pub fn remembered(&self) -> usize {
         self.known.values().map(BTreeMap::len).sum()
     }
@@ -149,7 +149,7 @@ impl Replica {
         }
     }
 
-    /// Forgets writes that are stable, as [`policy::forgettable`] allows it; what is `lost` is forgotten at any rate.
+    /// Prunes stable writes as [`policy::forgettable`] allows; writes that are `lost` are always pruned.
     pub fn forget(&mut self, is_stable: impl Fn(RowVersion) -> bool, lost: bool) {
         for known in self.known.values_mut() {
             let writes: Vec<_> =
@@ -163,7 +163,7 @@ impl Replica {
         self.known.retain(|_, known| !known.is_empty());
     }
 
-    /// Remembers what a transaction wrote and what it did to the writes that are remembered.
+    /// Records the writes of a transaction and their effect on the retained writes.
     fn note(&mut self, transaction: &Transaction) {
         let version = transaction.version;
         if transaction.truncates {
@@ -249,7 +249,7 @@ fn meet(claims: &[(u16, i64)], others: &[(u16, i64)]) -> bool {
     claims.iter().any(|claim| others.contains(claim))
 }
 
-/// Makes the row that is stored what an outcome says.
+/// Updates the stored row according to an outcome.
 fn make<'k>(
     rules: &Rules,
     outcome: &Outcome,

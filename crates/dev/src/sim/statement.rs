@@ -1,4 +1,4 @@
-//! What users do on a node of the model: statements on the rows that the node shows, and the transactions they become.
+//! The users' statements on the visible rows of a model node, and the resulting transactions.
 
 use std::collections::BTreeSet;
 
@@ -10,15 +10,15 @@ use super::model::{COLUMNS, DELTA, Key, Row, RowChange, Rows, Transaction, UNIQU
 /// A statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Statement {
-    /// A row with this value in all its unique columns.
+    /// Inserts a row with this value in all its unique columns.
     Insert(Key, i64),
-    /// Another value in a column; what is added, in the last one.
+    /// Sets a column to another value; in the last column, the value is added.
     Update(Key, u16, i64),
-    /// The row away.
+    /// Deletes the row.
     Delete(Key),
-    /// The row under another key.
+    /// Changes the key of the row.
     Move(Key, Key),
-    /// All rows away.
+    /// Removes all rows.
     Truncate,
 }
 

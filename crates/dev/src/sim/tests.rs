@@ -1,4 +1,4 @@
-//! Seeds that the rules survive, and what is broken on purpose, which the checkers find.
+//! The rules hold for every seed, and the checkers detect each deliberate breakage.
 
 use super::model::Rules;
 use super::node::{Forget, Rigging};
@@ -32,12 +32,12 @@ fn five_nodes_converge_too() {
 }
 
 #[test]
-fn a_seed_always_tells_the_same() {
+fn a_seed_determines_the_result() {
     let runs = [(); 2].map(|()| format!("{:?}", run(7, &Config::default())));
     assert_eq!(runs[0], runs[1]);
 }
 
-/// What a broken setting leads to within some seeds.
+/// The violation that a broken setting causes within a number of seeds.
 fn found(rigging: Rigging, breakage: Breakage) -> Option<String> {
     let rules = Rules::all().into_iter().next();
     let config = Config { rigging, breakage, rules, check_every: 1, ..Config::default() };
@@ -63,27 +63,27 @@ fn without_commit_wait_a_fast_clock_beats_a_later_write() {
 }
 
 #[test]
-fn without_tombstones_deleted_rows_come_back() {
+fn without_tombstones_deleted_rows_reappear() {
     let breakage = Breakage { without_tombstones: true, ..Breakage::default() };
     is_found(Rigging::default(), breakage, "instead of");
 }
 
 #[test]
-fn claims_of_rows_that_have_moved_on_count() {
+fn ignoring_the_earlier_claims_of_changed_rows_gives_wrong_results() {
     let breakage = Breakage { claims_of_present_rows_only: true, ..Breakage::default() };
     is_found(Rigging::default(), breakage, "instead of");
 }
 
 #[test]
-fn writes_that_are_forgotten_at_once_are_missed() {
+fn pruning_writes_immediately_gives_wrong_results() {
     let rigging = Rigging { forget: Forget::AtOnce, ..Rigging::default() };
     is_found(rigging, Breakage::default(), "instead of");
 }
 
-/// That every member has applied a write is not enough: a transaction from before that may still be on its way to one
-/// of them.
+/// It is not enough that every member has applied a write: an earlier transaction may still be in flight to one of
+/// them.
 #[test]
-fn writes_that_are_forgotten_when_all_have_applied_them_are_missed() {
+fn pruning_writes_once_all_nodes_have_applied_them_gives_wrong_results() {
     let rigging = Rigging { forget: Forget::Applied, ..Rigging::default() };
     is_found(rigging, Breakage::default(), "instead of");
 }

@@ -1,5 +1,5 @@
-//! The world of the simulation: users, a network that loses, delays and reorders, cuts, crashes and wrong clocks, one
-//! event after the other, all of it decided by a seed; and the checkers that look at every step.
+//! The simulated world: users, a network that loses, delays and reorders messages, partitions, crashes and wrong
+//! clocks. Events occur one at a time and are determined by a seed; the checkers run after every step.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -18,7 +18,7 @@ use super::statement::{Statement, committed};
 pub struct Config {
     /// How many nodes.
     pub nodes: u16,
-    /// How many transactions users make before the world is healed.
+    /// How many transactions users run before the faults are healed.
     pub transactions: usize,
     /// How many primary keys there are.
     pub keys: Key,
@@ -32,7 +32,7 @@ pub struct Config {
     pub rigging: Rigging,
     /// After how many applied transactions a node is compared with the definition.
     pub check_every: usize,
-    /// Whether every step is told.
+    /// Whether every step is printed.
     pub trace: bool,
 }
 
@@ -52,28 +52,28 @@ impl Default for Config {
     }
 }
 
-/// What a run has shown.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Transactions of users.
     pub transactions: usize,
-    /// Pairs of them of which neither had seen the other.
+    /// Pairs of transactions of which neither had seen the other.
     pub concurrent: usize,
-    /// Messages that were lost, in cuts too.
+    /// Messages that were lost, including during partitions.
     pub lost: usize,
     /// Crashes.
     pub crashes: usize,
-    /// Cuts.
+    /// Partitions.
     pub cuts: usize,
     /// Comparisons with the definition.
     pub checks: usize,
-    /// The most writes that a node remembered.
+    /// The largest number of writes that a node retained.
     pub remembered_max: usize,
-    /// Simulated milliseconds from the healing until all nodes were equal and had forgotten everything.
+    /// Simulated milliseconds from the healing until all nodes were equal and had pruned everything.
     pub healed_ms: i64,
 }
 
-/// How long a healed world may take.
+/// How long the nodes may take to converge after the healing.
 const HEALED_US: i64 = 120_000_000;
 /// The time between two rounds of a node, on average.
 const ROUND_US: i64 = 4_000;
@@ -204,7 +204,7 @@ impl World<'_> {
         }
     }
 
-    /// A message on its way, if it is not lost.
+    /// Sends a message, unless it is lost.
     fn send(&mut self, from: NodeId, to: NodeId, message: Happening) {
         let cut = self.cuts.contains(&(from, to)) || self.cuts.contains(&(to, from));
         if cut || (!self.healed && self.chance.percent(10)) {
@@ -227,13 +227,13 @@ impl World<'_> {
                 self.send(to, from, answered);
                 Ok(())
             }
-            // A request that was long on its way asks for what has come by another one.
+            // A long-delayed request may ask for transactions that another request has already fetched.
             Err(_) if self.nodes[&from].request(request.origin).after > request.after => Ok(()),
             Err(reason) => Err(reason),
         }
     }
 
-    /// One round of a node: a user's statement, what can be applied, requests, and the upkeep.
+    /// One round of a node: a user's statement, applying transactions, requests, and maintenance.
     fn round(&mut self, id: NodeId) -> Result<(), String> {
         let next = self.chance.between(ROUND_US / 2, ROUND_US * 3 / 2);
         self.after(next, Happening::Round(id));
@@ -299,7 +299,7 @@ impl World<'_> {
         self.made.insert(made.position(), made);
     }
 
-    /// Applies what can be applied of an origin, and checks that its causes are there.
+    /// Applies the applicable transactions of an origin, and checks that their causes are present.
     fn apply(&mut self, id: NodeId, origin: NodeId) -> Result<(), String> {
         for _ in 0..self.chance.below(4) {
             let (now_us, before) = (self.now_us, self.nodes[&id].applied.clone());
@@ -400,7 +400,7 @@ impl World<'_> {
         self.say(|| "healed".to_owned());
     }
 
-    /// Whether all have applied everything, show the same, and hold nothing back.
+    /// Whether all nodes have applied everything, have the same rows, and retain nothing.
     fn is_settled(&self) -> bool {
         let all = self.made.keys();
         let whole =

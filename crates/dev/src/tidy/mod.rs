@@ -9,6 +9,7 @@ mod documents;
 mod jit;
 mod layers;
 mod lexer;
+mod routines;
 mod rust;
 
 use std::fmt;
@@ -89,6 +90,7 @@ pub fn judge(files: &[Source]) -> Vec<Finding> {
         }
         findings.extend(catalog_writes::check(file));
         findings.extend(jit::check(file));
+        findings.extend(routines::check(file));
         findings.extend(documents::no_machine_paths(file));
     }
     findings.extend(architecture::components(files));

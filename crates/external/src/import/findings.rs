@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_report_omits_names_before_findings_and_says_so() {
+    fn a_long_report_omits_names_before_findings_and_notes_the_omission() {
         for (count, expected) in [(10, "10 of 10 findings"), (50, " of 50 findings")] {
             let mut findings = Findings::default();
             (1..count).for_each(|_| findings.warn("Not copied", vec!["n".repeat(60); 8]));

@@ -1,4 +1,4 @@
-//! Compares the sides of each link automatically, and remembers the result. pglogical reports no error when it skips a
+//! Compares the sides of each link automatically, and retains the result. pglogical reports no error when it skips a
 //! change.
 
 use std::collections::BTreeMap;

@@ -19,7 +19,7 @@ use crate::dependencies::Dependencies;
 use crate::failover;
 use task::Task;
 
-/// Makes the component.
+/// Creates the component.
 pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Component<()> {
     let Dependencies { cluster, replication, failover, router, .. } = dependencies;
     let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;

@@ -12,24 +12,24 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_router::{Backend, Backends};
 
 pub(super) const SERVICE: &str = "abandoned.report";
-/// What changes within this time after a report goes into the next one.
+/// Changes within this time after a report are batched into the next report.
 const APART: Duration = Duration::from_millis(20);
-/// An agent that has started anew knows nothing.
+/// Reports are repeated because a restarted agent has lost its state.
 const REPEATED_AFTER: Duration = Duration::from_secs(2);
 const RETRIED_AFTER: Duration = Duration::from_millis(250);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
-/// So many closed sessions are kept for an agent that does not answer.
+/// The maximum number of closed sessions that are retained for an unresponsive agent.
 const CLOSED_MAX: usize = 10_000;
 
 /// Sessions, each by process id and age in milliseconds.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Report {
     pub(super) open: Vec<(u32, u64)>,
-    /// They are named, since a report that comes late also lacks sessions that are in use.
+    /// Closed sessions are listed explicitly, because a delayed report also lacks sessions that are in use.
     pub(super) closed: Vec<(u32, u64)>,
 }
 
-/// Never returns. A node that does not answer holds up no other.
+/// Never returns. An unresponsive node does not delay the reports to other nodes.
 pub(super) async fn run(peers: &peers::Handle, backends: &Backends) {
     let (mut changes, mut nodes, mut loops) =
         (backends.watch(), BTreeSet::new(), FuturesUnordered::new());
@@ -49,7 +49,7 @@ async fn keep_told(peers: &peers::Handle, backends: &Backends, node: NodeId) {
         all.iter().filter(|backend| backend.node == node).copied().collect()
     };
     let named = |backend: &Backend| (backend.pid, backend.opened.elapsed().as_millis() as u64);
-    // What the node may take for open.
+    // The sessions that the node may consider open.
     let mut told = BTreeSet::new();
     loop {
         let open = there(&changes.borrow());

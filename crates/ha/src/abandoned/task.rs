@@ -24,11 +24,11 @@ pub(super) struct Task {
     pub(super) routers: Mutex<BTreeMap<NodeId, Router>>,
 }
 
-/// What is known of another node's router.
+/// The tracked state of another node's router.
 #[derive(Default)]
 pub(super) struct Router {
     sessions: BTreeSet<Session>,
-    /// For how long it has been out of touch. Counted in rounds: an agent that has stood still has lost nobody.
+    /// How long the node has been unreachable. Counted in rounds, so that a pause of this agent does not count.
     missed_ms: u64,
 }
 
@@ -67,7 +67,7 @@ impl Task {
         }
     }
 
-    /// Those that were closed, and all of a node that has been out of touch for as long as a primary may.
+    /// The closed sessions, and all sessions of a node that has been unreachable for as long as a primary may be.
     fn abandoned(&self) -> Vec<(NodeId, Vec<Session>)> {
         if self
             .routers
@@ -79,7 +79,7 @@ impl Task {
         }
         let (state, view) = (self.raft.state(), self.gossip.view());
         let of_router = |(node, router): (&NodeId, &mut Router)| {
-            // An agent that stops says so first, and lets its transactions end then.
+            // An agent that shuts down announces that first, and then lets its transactions finish.
             let has_left =
                 view.members.get(node).is_some_and(|member| member.state == MemberState::Left);
             let is_missed = !has_left
@@ -100,7 +100,7 @@ impl Task {
         self.routers.lock().iter_mut().filter_map(of_router).collect()
     }
 
-    /// Ends those that may be ended now, and forgets those that are gone.
+    /// Terminates the sessions that can be terminated now, and stops tracking those that no longer exist.
     async fn end(&self, node: NodeId, sessions: &[Session]) -> Result<()> {
         let client = self.replication.shared_sql().await?;
         let age_s =

@@ -8,7 +8,7 @@ use synapsedb_core::failover::{Agent, NodeFacts};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::state::ClusterState;
 
-/// Remembers since when things are as they are.
+/// Tracks how long each node has been in its current condition.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     since: BTreeMap<NodeId, (NodeCondition, u64)>,
@@ -17,7 +17,7 @@ pub(super) struct Observer {
     epoch: Option<Epoch>,
     changed_ms: Option<u64>,
     lag: LagTracker,
-    /// What has changed since it was taken last, a sentence each.
+    /// The changes since they were last retrieved, one sentence each.
     news: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ struct NodeCondition {
 }
 
 impl Observer {
-    /// Takes a look at `now_ms`: what is known of each active member that gossip has heard of.
+    /// Returns the facts at `now_ms` about each active member that is known to gossip.
     pub(super) fn look(
         &mut self,
         state: &ClusterState,
@@ -84,7 +84,7 @@ impl Observer {
         facts
     }
 
-    /// What has changed since this was called last, a sentence each.
+    /// Returns the changes since the last call, one sentence each.
     pub(super) fn take_news(&mut self) -> Vec<String> {
         std::mem::take(&mut self.news)
     }
@@ -94,7 +94,7 @@ impl Observer {
         !self.started.contains(&node)
     }
 
-    /// When the primary changed last, if it did while this agent looked.
+    /// The time of the last primary change that this agent has observed, if any.
     pub(super) fn changed_ms(&self) -> Option<u64> {
         self.changed_ms
     }
@@ -115,7 +115,7 @@ impl Observer {
 }
 
 impl NodeCondition {
-    /// What has changed of a node since `before`.
+    /// Describes the changes of a node since `before`.
     fn since(self, before: Self, node: NodeId) -> Vec<String> {
         let mut news = Vec::new();
         if self.agent != before.agent {
@@ -147,19 +147,19 @@ impl NodeCondition {
 
 fn agent(node: NodeId, member: &MemberView, own: NodeId, reachable: bool) -> Agent {
     if node == own {
-        // Whoever asks lives.
+        // The local agent is always alive.
         return Agent::Alive;
     }
     match member.state {
         MemberState::Alive => Agent::Alive,
         MemberState::Suspect => Agent::Suspect,
-        // Others must confirm it: this node may be the one that was away.
+        // Other nodes must confirm the failure, because this node may be the isolated one.
         MemberState::Down if reachable => Agent::Suspect,
         MemberState::Down | MemberState::Left => Agent::Down,
     }
 }
 
-/// Whether a majority of the active members, the node itself among them, has heard of it lately, and it of them.
+/// Whether the node has recently exchanged heartbeats with a majority of the active members, counting itself.
 pub(crate) fn is_reachable(
     node: NodeId,
     state: &ClusterState,
@@ -167,7 +167,7 @@ pub(crate) fn is_reachable(
     own: NodeId,
     reachable_age_ms: u64,
 ) -> bool {
-    // What the node has said counts as of when it said so: that it is silent since is the other half.
+    // Evaluate the node's report as of the time it was sent. Its silence since then is checked separately.
     let silent_ms = view.members.get(&node).and_then(|member| member.heartbeat_age_ms).unwrap_or(0);
     let is_deaf_to = |witness| {
         heard_age_ms(node, witness, view, own).is_some_and(|age| age > reachable_age_ms + silent_ms)
@@ -182,12 +182,12 @@ pub(crate) fn is_reachable(
     witnesses > members / 2
 }
 
-/// How long ago `witness` heard of `node`, as far as we know.
+/// The age of the last heartbeat that `witness` received from `node`, as far as this node knows.
 fn heard_age_ms(witness: NodeId, node: NodeId, view: &View, own: NodeId) -> Option<u64> {
     if witness == own {
         return view.members.get(&node)?.heartbeat_age_ms;
     }
-    // The ages that a witness reported grow on while it is silent: a dead one vouches for nobody.
+    // A witness's reported ages keep increasing while it is silent, so a failed witness confirms no node.
     view.members.get(&witness)?.hears.get(&node).copied()
 }
 
@@ -200,18 +200,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reachable_means_that_a_majority_heard_it_lately() {
+    fn a_node_is_reachable_if_it_recently_exchanged_heartbeats_with_a_majority() {
         let state = cluster(3);
-        // Rows: who heard (node 1 is we); columns: of whom; in milliseconds ago.
+        // Heartbeat ages in milliseconds. Rows are receivers (node 1 is the local node), and columns are senders.
         for (ages, expected) in [
             ([[0, 90, 90], [90, 0, 90], [90, 90, 0]], [true, true, true]),
-            // We do not hear node 3, node 2 does.
+            // Node 2 receives node 3's heartbeats, but node 1 does not.
             ([[0, 90, 9_000], [90, 0, 90], [90, 90, 0]], [true, true, true]),
-            // Nobody hears node 3, and what it said last is old.
+            // No node receives node 3's heartbeats, and its last report is old.
             ([[0, 90, 9_000], [90, 0, 9_000], [90, 90, 0]], [true, true, false]),
-            // All hear node 3, and it hears nobody.
+            // All nodes receive node 3's heartbeats, but it receives none.
             ([[0, 90, 90], [90, 0, 90], [9_000, 9_000, 0]], [true, true, false]),
-            // We hear nobody, and what the others said of each other has become old.
+            // Node 1 receives no heartbeats, and the other nodes' reports are old.
             ([[0, 9_000, 9_000], [9_090, 0, 9_090], [9_090, 9_090, 0]], [false, false, false]),
         ] {
             let facts = Observer::default().look(&state, &heard(&ages), node(1), 500, 0);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn since_is_when_it_became_so() {
+    fn since_ms_is_the_time_of_the_last_state_change() {
         let state = cluster(3);
         let mut view = heard(&[[0, 90, 90], [90, 0, 90], [90, 90, 0]]);
         let mut observer = Observer::default();
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_the_primary_is_noticed_but_not_the_first_look() {
+    fn a_primary_change_is_recorded_but_the_first_observation_is_not() {
         let mut state = cluster(3);
         let view = View::default();
         let mut observer = Observer::default();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_not_down_while_a_majority_hears_it() {
+    fn a_node_is_not_down_while_a_majority_receives_its_heartbeats() {
         for (heard_by_second, expected) in [(90, Agent::Suspect), (9_000, Agent::Down)] {
             let mut view = heard(&[[0, 90, 9_000], [90, 0, heard_by_second], [9_090, 9_090, 0]]);
             view.members.get_mut(&node(3)).unwrap().state = MemberState::Down;
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_may_be_wrong_about_this_node_and_left_is_gone() {
+    fn the_local_agent_is_always_alive_and_a_member_that_left_is_down() {
         let state = cluster(3);
         let mut view = heard(&[[0, 90, 90], [90, 0, 90], [90, 90, 0]]);
         view.members.get_mut(&node(1)).unwrap().state = MemberState::Down;

@@ -19,7 +19,7 @@ pub(super) async fn watch_server(mut health: watch::Receiver<Health>, gossip: go
     std::future::pending::<()>().await;
 }
 
-/// What `/ready` says of the node's fault. Of its server it tells anyway.
+/// The `/ready` warnings about the node's fault. A server fault is omitted, because `/ready` reports it anyway.
 pub(super) fn warnings(view: &View, me: NodeId, status: &Status) -> Vec<String> {
     let fault = view.members.get(&me).and_then(|own| own.facts.as_ref()?.fault);
     let fault = fault.filter(|fault| *fault != Fault::Server);

@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 /// The name of the file, in the directory of the node.
 const FILE: &str = "history.jsonl";
-/// So many entries are kept; the file may have twice as many.
+/// The number of retained entries. The file can contain twice as many.
 const ENTRIES_MAX: usize = 2_000;
 
 /// Something that was seen or decided.
@@ -44,12 +44,12 @@ struct RecentEntries {
 }
 
 impl History {
-    /// Goes on with what is in the directory of the node; without one, nothing is written.
+    /// Loads the history from the node directory. Without a directory, nothing is written.
     pub(super) fn open(dir: Option<&Path>, me: NodeId) -> Self {
         let file = dir.map(|dir| dir.join(FILE));
         let text = file.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
         let text = text.unwrap_or_default();
-        // A line that a crash has cut off is left out.
+        // Skip a line that a crash has truncated.
         let entries = text.lines().filter_map(|line| serde_json::from_str(line).ok());
         let mut kept = RecentEntries { entries: entries.collect(), lines: text.lines().count() };
         kept.cut();
@@ -69,7 +69,7 @@ impl History {
         }
     }
 
-    /// What is kept, the oldest first.
+    /// The retained entries, oldest first.
     pub(super) fn entries(&self) -> Vec<Entry> {
         let kept = self.kept.lock();
         kept.entries.iter().cloned().collect()
@@ -82,7 +82,7 @@ impl RecentEntries {
         self.entries.drain(..over);
     }
 
-    /// Adds the last entry to the file, or writes that anew when it has become long.
+    /// Appends the last entry to the file, or rewrites the file if it has grown too long.
     fn write(&mut self, file: &Path) -> std::io::Result<()> {
         let line = |entry: &Entry| serde_json::to_string(entry).map(|line| line + "\n");
         if self.lines < 2 * ENTRIES_MAX {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_entries_are_there_after_a_restart_and_the_file_stays_short() {
+    fn recent_entries_survive_a_restart_and_the_file_size_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
         let open = || History::open(Some(dir.path()), NodeId::new(2).unwrap());
         let history = open();

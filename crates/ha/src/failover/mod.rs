@@ -41,15 +41,15 @@ use history::History;
 use task::Task;
 pub(crate) use task::wall_clock;
 
-/// When the primary is replaced.
+/// The settings that determine when the primary is replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Between two looks at the cluster.
+    /// The interval between evaluations of the cluster.
     pub round_ms: u64,
-    /// How long a primary whose agent lives may be unable to serve before it is replaced.
+    /// How long a primary whose agent is alive may be unable to serve before it is replaced.
     pub unready_ms: u64,
-    /// How long after a change of the primary the next one waits, unless the primary is down or cut off.
+    /// The minimum interval between primary changes, unless the primary is down or isolated.
     pub cooldown_ms: u64,
     /// What an incomplete node does if it must take over.
     pub incomplete: IncompletePolicy,
@@ -57,9 +57,9 @@ pub struct Config {
     pub incomplete_wait_ms: u64,
     /// A node is reachable by another if its last heartbeat there is no older than this.
     pub reachable_age_ms: u64,
-    /// For how long the primary takes writes after a majority has answered it last.
+    /// How long the primary accepts writes after the last response from a majority.
     pub lease_ms: u64,
-    /// In class `local`: how long a new primary may take to apply what has arrived of the last one.
+    /// In class `local`: how long a new primary may take to apply the transactions received from the previous primary.
     pub catch_up_ms: u64,
     /// A disk that takes longer for a small write has failed.
     pub disk_timeout_ms: u64,
@@ -71,9 +71,9 @@ pub struct Config {
     pub failback_delay_ms: u64,
     /// The minimum interval between automatic switchovers. It doubles with each one.
     pub switchover_cooldown_ms: u64,
-    /// After the agent's start: how long a primary is left alone, until gossip has heard of everybody.
+    /// How long after the agent's start the primary is not replaced, so that gossip can discover all members.
     pub settle_ms: u64,
-    /// How long a proposal may take before it is made again.
+    /// The timeout after which a proposal is retried.
     pub propose_timeout_ms: u64,
     /// The longest wait after the first failed registration; it doubles with every further one.
     pub register_retry_ms: u64,
@@ -134,12 +134,12 @@ impl Config {
     }
 }
 
-/// What this node tells the cluster of itself. What is not known yet is empty or zero, and told when it is.
+/// The information that this node registers. Unknown values are empty or zero, and are registered once known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registration {
-    /// Not to be told yet: whether the data is what the cluster knows has not been seen.
+    /// Registration is deferred until the data has been verified to be the data that the cluster knows.
     pub held: bool,
-    /// Where it listens.
+    /// The node's listen addresses.
     pub addresses: Addresses,
     /// PostgreSQL's identifier of its data directory.
     pub system_identifier: String,
@@ -158,7 +158,7 @@ struct Environment {
     is_leader: Box<dyn Fn() -> bool + Send + Sync>,
     /// A member's greatest lag in any additional database.
     lag_ms: Box<dyn Fn(NodeId) -> u64 + Send + Sync>,
-    /// Stands for election if no leader is heard.
+    /// Starts an election if there is no contact with a leader.
     stand: Box<dyn Fn() + Send + Sync>,
     /// Sets whether this node leaves the Raft leadership to the other nodes.
     decline_leadership: Box<dyn Fn(bool) + Send + Sync>,
@@ -186,17 +186,17 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Adds a sentence to what `synapsedb history` shows.
+    /// Adds an entry to the output of `synapsedb history`.
     pub fn note(&self, what: String) {
         self.history.note(what);
     }
 
-    /// What was decided last.
+    /// The result of the last evaluation.
     pub fn status(&self) -> api::Status {
         self.status.borrow().clone()
     }
 
-    /// Whether the cluster knows this node as it is now.
+    /// Whether this node's registration is up to date.
     pub fn is_registered(&self) -> bool {
         self.status.borrow().registered
     }
@@ -219,7 +219,7 @@ impl Handle {
     }
 }
 
-/// Makes the component. `addresses` are where this node listens.
+/// Creates the component. `addresses` are this node's listen addresses.
 pub fn new(
     config: Config,
     addresses: Addresses,
@@ -281,6 +281,7 @@ pub fn new(
             "membership",
             registration::readiness_check(raft.clone(), identity.clone()),
         )
+        .with_warnings("membership", registration::warnings(raft.clone(), me))
         .with_warnings("failover", move || faults::warnings(&seen.view(), me, &warned.status()))
         .with_metrics(metrics)
         .with_routes(Port::Raft, api::routes(history), api::Document::openapi())

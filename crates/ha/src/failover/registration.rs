@@ -13,20 +13,20 @@ use tokio::sync::watch;
 
 use super::Registration;
 
-/// The command that makes the cluster know this node as it is; `None` if it does.
+/// The command that updates this node's registration; `None` if the registration is up to date.
 pub(super) fn due(
     state: &ClusterState,
     identity: &Identity,
     registration: &Registration,
 ) -> Option<Command> {
     let removed = |known: &Member| known.status == MemberStatus::Removed;
-    // A node that was removed ends by itself, once its server is given back.
+    // A removed node stops automatically once its server has been released.
     if registration.held || state.members.get(&identity.node).is_some_and(removed) {
         return None;
     }
     let uuid = identity.uuid.to_string();
     let known = state.members.get(&identity.node).is_some_and(|known| {
-        // What is not known yet is not told, and the cluster keeps what it has.
+        // Unknown values are not registered, so the cluster keeps its current values.
         let same_server = registration.system_identifier.is_empty()
             || known.system_identifier == registration.system_identifier;
         let same_version = registration.postgres_version == 0
@@ -68,10 +68,24 @@ pub(super) fn readiness_check(
     }
 }
 
+/// Warns of an unfinished removal, which leaves the node ready but without clients or a vote.
+pub(super) fn warnings(raft: raft::Handle, me: NodeId) -> impl Fn() -> Vec<String> {
+    move || {
+        let status = raft.state().members.get(&me).map(|member| member.status);
+        let warning = (status == Some(MemberStatus::Leaving)).then(|| {
+            format!(
+                "it is being removed, and serves no clients. Finish the removal with `synapsedb node part {me}`, or \
+                 keep the node with `synapsedb node reseed {me}`"
+            )
+        });
+        warning.into_iter().collect()
+    }
+}
+
 /// Learns the server's version and identity, and when the node may take part.
 pub(super) struct Task {
     health: watch::Receiver<postgres::Health>,
-    /// Whether the peers have said that this node's data is what they know.
+    /// Whether the peers have confirmed that this node's data is the data that they know.
     may_publish: watch::Receiver<bool>,
     replication: replication::Handle,
     raft: raft::Handle,
@@ -79,7 +93,7 @@ pub(super) struct Task {
     told: watch::Sender<Registration>,
 }
 
-/// What this node tells of itself, and the loop that keeps that true. `addresses` are where it listens.
+/// This node's registration, and the loop that keeps it up to date. `addresses` are the node's listen addresses.
 pub(super) fn of_this_node(
     addresses: Addresses,
     postgres: &postgres::Handle,
@@ -94,12 +108,12 @@ pub(super) fn of_this_node(
     (registration, Task { health, may_publish, replication, raft, me, told })
 }
 
-/// How often a joining node looks whether it has caught up.
+/// How often a joining node checks whether it has caught up.
 const BEHIND_POLL: Duration = Duration::from_millis(250);
 
 impl Task {
-    /// Whether this node is joining and lacks rows of the others: it takes part when it has them. A node does not
-    /// know its status until it has applied the leader's log.
+    /// Whether this node is joining and has not caught up with its peers, which it must do before it participates. A
+    /// node does not know its status until it has applied the leader's log.
     fn is_behind(&self) -> bool {
         let joining = |me: &Member| me.status == MemberStatus::Joining;
         let joining = self.raft.state().members.get(&self.me).is_some_and(joining);

@@ -23,7 +23,7 @@ use super::facts::{Observer, is_reachable};
 use super::metrics::Metrics;
 use super::{Config, Environment, Successors, api, registration};
 
-/// A committed registration becomes visible here within this time, or it is looked at again.
+/// A committed registration is checked again if it has not become visible here within this time.
 const VISIBLE_WITHIN: Duration = Duration::from_secs(1);
 
 /// For how many periods of `settle_ms` a leader that has just started waits for a primary that is starting too.
@@ -40,11 +40,11 @@ pub struct Task {
 }
 
 impl Task {
-    /// Registers this node and watches over the primary, until `stop`.
+    /// Registers this node and monitors the primary, until `stop`.
     ///
     /// # Errors
-    /// The cluster refuses this node: its data was wiped, is an old copy or belongs to another node, or it was
-    /// removed. Nothing has changed then; the text says what to do.
+    /// The cluster refuses this node: its data was wiped, is an old copy or belongs to another node, or it was removed.
+    /// Nothing has changed, and the error includes a hint.
     pub async fn run(self, stop: Shutdown) -> Result<()> {
         tokio::select! {
             () = stop.cancelled() => Ok(()),
@@ -53,7 +53,7 @@ impl Task {
         }
     }
 
-    /// Keeps the cluster told of this node; ends only when that is refused.
+    /// Keeps this node's registration up to date. Returns only if the registration is refused.
     async fn register(&self) -> Result<()> {
         let mut state = self.environment.state.clone();
         let mut registration = self.environment.registration.clone();
@@ -74,7 +74,7 @@ impl Task {
                 Ok(Outcome::Applied | Outcome::Unchanged) => {
                     backoff.succeeded();
                     self.told(|status| status.registration_error = None);
-                    // The answer may be here before this node has applied the command itself.
+                    // The response may arrive before this node has applied the command.
                     let _ = timeout(VISIBLE_WITHIN, changed(&mut state)).await;
                 }
                 Ok(Outcome::Refused(refusal)) => return self.refused(&refusal),
@@ -97,7 +97,7 @@ impl Task {
         bail!("failover: the cluster refuses to register node {}: {text}", self.identity.node)
     }
 
-    /// Looks at the cluster round after round, and acts upon it while this node leads.
+    /// Evaluates the cluster periodically, and acts on the result while this node is the leader.
     async fn watch_over(&self) {
         let started = Instant::now();
         let (mut observer, mut planner) = (Observer::default(), Planner::default());
@@ -112,7 +112,7 @@ impl Task {
     async fn round(&self, observer: &mut Observer, planner: &mut Planner, now_ms: u64) {
         let state = self.environment.state.borrow().clone();
         let view = self.environment.view.borrow().clone();
-        // Also those who do not lead keep looking: whoever leads next knows since when things are as they are.
+        // Followers observe too, so that the next leader knows how long each condition has lasted.
         let age = self.config.reachable_age_ms;
         let mut nodes = observer.look(&state, &view, self.identity.node, age, now_ms);
         observer.take_news().into_iter().for_each(|news| self.environment.history.note(news));
@@ -125,7 +125,7 @@ impl Task {
         self.evaluate_disk(&facts);
         self.evaluate_successors(&facts, planner);
         if !(self.environment.is_leader)() {
-            // Of those who miss the primary, one stands: if it was the leader too, nobody replaces it until then.
+            // One node starts an election: if the lost primary was also the leader, failover needs a new leader.
             let first = nodes.iter().find(|(_, facts)| facts.reachable).map(|(node, _)| *node);
             let primary = state.primary.and_then(|primary| nodes.get(&primary));
             if first == Some(self.identity.node)
@@ -138,8 +138,8 @@ impl Task {
         if self.awaits_startup(&state, &view, &nodes, observer, now_ms) {
             return self.decided(true, false);
         }
-        // A leader that is cut off misses one node after the other, perhaps the primary first. What it proposed then
-        // would stay in its log, and might take effect when it is back. The doubt must end: heartbeats may be rare.
+        // An isolated leader loses its peers one by one, perhaps the primary first. A proposal made then would stay in
+        // its log and might take effect when it reconnects. The wait is bounded, because heartbeats may be rare.
         let is_just_missed = state
             .primary
             .and_then(|primary| nodes.get(&primary))
@@ -308,7 +308,7 @@ pub(crate) fn wall_clock() -> Timestamp {
     Timestamp::from_unix_us(i64::try_from(unix_us).unwrap_or(i64::MAX))
 }
 
-/// Why another primary is proposed.
+/// The reason for proposing another primary.
 fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> String {
     let Some(before) = before else {
         return format!("node {node} is proposed as the primary: the cluster has no primary");
@@ -326,7 +326,7 @@ fn why(node: NodeId, before: Option<NodeId>, facts: Option<&NodeFacts>) -> Strin
     format!("node {node} is proposed as the primary to replace node {before}: {reason}")
 }
 
-/// Waits for a change; forever, if its source has gone.
+/// Waits for a change, or forever if the sender has been dropped.
 pub(super) async fn changed<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;

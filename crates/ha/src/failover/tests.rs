@@ -37,7 +37,7 @@ pub(super) fn cluster(members: u16) -> ClusterState {
     state
 }
 
-/// All alive and ready; `ages[i][j]`: how long ago node i+1 heard node j+1. Node 1 is the one that looks.
+/// All nodes are alive and ready, as seen by node 1. `ages[i][j]` is the age of node j+1's heartbeat on node i+1.
 pub(super) fn heard(ages: &[[u64; 3]; 3]) -> View {
     let members = (1..).map(node).zip(ages).enumerate().map(|(place, (id, row))| {
         let member = MemberView {
@@ -181,7 +181,7 @@ async fn a_refused_node_stops_with_the_reason() {
 }
 
 #[tokio::test]
-async fn only_the_leader_appoints_and_a_dead_primary_is_replaced() {
+async fn only_the_leader_appoints_a_primary_and_a_failed_primary_is_replaced() {
     let cluster = start(cluster(3));
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(cluster.primary(), None, "nobody leads");
@@ -223,7 +223,7 @@ async fn only_the_leader_appoints_and_a_dead_primary_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_leader_that_may_be_losing_everybody_waits_before_it_replaces_the_primary() {
+async fn a_leader_that_might_be_isolated_delays_failover() {
     let mut state = cluster(3);
     state.apply(&Command::SetPrimary { node: node(2), expected: state.epoch });
     let (begun, cluster) = (std::time::Instant::now(), start(state));

@@ -23,21 +23,21 @@ use crate::failover;
 
 /// The service that takes a [`Renewal`].
 pub(super) const RENEW: &str = "lease.renew";
-/// The service that takes the new epoch, and answers [`CloseResponse`].
+/// The service that takes the new epoch, and returns [`CloseResponse`].
 pub(super) const CLOSE: &str = "lease.close";
-/// The service that takes the last primaries, and answers what there is of them.
+/// The service that takes the previous primaries, and returns the member's spooled positions for them.
 pub(super) const SPOOLED: &str = "lease.spooled";
 
-/// How long transactions on the last primary may take to end, and that one to read its WAL to the end.
+/// The timeout for transactions on the previous primary to finish, and for that node to read its WAL to the end.
 const ENDED_WITHIN: Duration = Duration::from_millis(300);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
 
-/// What the primary asks.
+/// The primary's request to renew its lease.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Renewal {
     pub(super) epoch: Epoch,
     pub(super) length_ms: u64,
-    /// Until when its lease holds so far, on the clock of the member that is asked.
+    /// The current expiry of the lease, on the clock of the receiving member.
     pub(super) until_ms: u64,
 }
 
@@ -45,16 +45,16 @@ pub(super) struct Renewal {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct RenewalResponse {
     pub(super) clock_ms: u64,
-    /// Its router gets no connection to the primary's server.
+    /// The member's router cannot connect to the primary's server.
     pub(super) cannot_reach: bool,
 }
 
 /// The response of a member whose router no longer forwards writes of earlier epochs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct CloseResponse {
-    /// For how long others still may, on its word.
+    /// How long each other node may still forward writes under this member's promises.
     pub(super) left_ms: BTreeMap<NodeId, u64>,
-    /// The last primary that it knows to have taken writes.
+    /// The last primary that the member knows to have accepted writes.
     pub(super) last: Option<(Epoch, NodeId)>,
 }
 
@@ -74,7 +74,7 @@ struct LeaseState {
     last: Option<(Epoch, NodeId)>,
 }
 
-/// This node's part.
+/// This node's role in the lease protocol.
 pub(super) struct Member {
     pub(super) config: failover::Config,
     pub(super) me: NodeId,
@@ -83,14 +83,14 @@ pub(super) struct Member {
     pub(super) replication: replication::Handle,
     pub(super) databases: replication::databases::Handle,
     pub(super) router: router::Handle,
-    /// Why this node is the primary and takes no writes yet, once that has lasted.
+    /// Why this node is the primary but does not accept writes yet. Set only after a delay.
     pub(super) held_up: watch::Sender<Option<String>>,
     /// The router's permit changes only under this lock.
     lease_state: Mutex<LeaseState>,
 }
 
 impl Member {
-    /// Answers the others from now on.
+    /// Starts serving the requests of the other members.
     pub(super) fn serve(config: failover::Config, dependencies: Dependencies<'_>) -> Arc<Self> {
         let Dependencies { cluster, replication, router, .. } = dependencies;
         let (me, peers, raft) = (cluster.identity.node, &cluster.peers, &cluster.raft);
@@ -105,7 +105,7 @@ impl Member {
             held_up: watch::Sender::default(),
             lease_state: Mutex::default(),
         });
-        // The agent before this one may have promised anything.
+        // The previous agent process may have made any promise.
         let state = raft.state();
         for (node, _) in state.present() {
             member.promise(
@@ -126,7 +126,7 @@ impl Member {
         member
     }
 
-    /// Whether an agent of the cluster knows no leases: then nobody is bound by one.
+    /// Whether any agent in the cluster lacks lease support, in which case leases are not enforced.
     pub(super) fn has_older_peer(&self) -> bool {
         let is_older = |node| self.peers.level_of(node).is_some_and(|level| level < Level::LEASES);
         self.raft.state().active_nodes().any(is_older)
@@ -139,7 +139,7 @@ impl Member {
         )
     }
 
-    /// Notes that a node is told to pass writes until then; false if it must not be.
+    /// Records that a node is permitted to forward writes until `until_ms`. Returns false if it must not be.
     pub(super) fn promise(&self, epoch: Epoch, node: NodeId, until_ms: u64) -> bool {
         let promises = &mut self.lease_state().promises;
         let promised_until_ms =
@@ -150,7 +150,7 @@ impl Member {
         is_promised
     }
 
-    /// Lets this agent's router pass writes to the primary of an epoch, unless that is closed.
+    /// Permits this agent's router to forward writes to the primary of an epoch, unless the epoch is closed.
     pub(super) fn permit(&self, epoch: Epoch, primary: NodeId, until_ms: u64) {
         let mut lease_state = self.lease_state();
         if lease_state.promises.make(epoch, self.me, until_ms) {
@@ -186,14 +186,14 @@ impl Member {
         if !self.promise(epoch, primary, end_ms) {
             return Err(EpochError::Closed(epoch));
         }
-        // A later instant is one of the clock before this machine started anew.
+        // A later time stems from the clock before this host was restarted.
         self.permit(epoch, primary, if until_ms <= end_ms { until_ms } else { 0 });
         Ok(RenewalResponse { clock_ms, cannot_reach: self.router.cannot_reach(primary) })
     }
 
     /// Ends the writes of the epochs before this one.
     pub(super) async fn close(&self, epoch: Epoch) -> Result<CloseResponse, EpochError> {
-        // With the state it is on the disk: the next agent grants no earlier epoch either.
+        // Once the epoch is in the stored state, a restarted agent does not grant an earlier epoch either.
         let mut state = self.raft.watch();
         let known = async { state.wait_for(|state| state.epoch >= epoch).await.is_ok() };
         if timeout(ENDED_WITHIN, known).await != Ok(true) {
@@ -206,7 +206,7 @@ impl Member {
                     sleep(LOOKED_EVERY).await;
                 }
             };
-            // What has not ended by then gets no answer through any more.
+            // A transaction that is still open by then can no longer deliver a response to its client.
             let _ = timeout(ENDED_WITHIN, ended).await;
         }
         let mut lease_state = self.lease_state();
@@ -225,10 +225,10 @@ impl Member {
         })
     }
 
-    /// What this node can hand on of these origins.
+    /// The positions up to which this node can relay these origins.
     pub(super) async fn spooled(&self, of: &[NodeId]) -> VersionVector {
         if of.contains(&self.me) && !self.router.server_has_failed(self.me) {
-            // Then all its commits are in the spool. If its server has failed, there is no more to be had.
+            // Afterwards all its commits are in the spool. If its server has failed, no more can be read.
             let _ = self.replication.position_of(self.me, ENDED_WITHIN).await;
         }
         self.replication.spooled().iter().filter(|(origin, _)| of.contains(origin)).collect()

@@ -23,7 +23,7 @@ use crate::dependencies::Dependencies;
 use crate::failover;
 use member::Member;
 
-/// Makes the component.
+/// Creates the component.
 pub fn new(
     config: failover::Config,
     node_dir: &Path,

@@ -18,9 +18,9 @@ use super::databases::DatabaseReports;
 use super::member::{CLOSE, CloseResponse, Member, SPOOLED};
 use super::term;
 
-/// How long one attempt at anything may take. Then all are asked anew: who had most may be gone.
+/// The timeout of each attempt. All members are then queried again, because the most advanced one may have failed.
 const ATTEMPT: Duration = Duration::from_secs(1);
-/// The pause before another one.
+/// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How often sessions that block the apply workers are terminated once `failover.catch_up_ms` has passed.
 const BLOCKERS_ENDED_EVERY: Duration = Duration::from_millis(200);
@@ -31,7 +31,7 @@ const NO_WRITES_YET: &str = "this node is the primary but does not accept writes
 const GLOBAL_TRANSACTIONS_MISSING: &str =
     "it has not committed all decided global transactions (see `synapsedb txn ls`)";
 
-/// Returns when this node may take the writes of its epoch, with a sentence for the history if that is news.
+/// Waits until this node may accept the writes of its epoch. Returns a history entry if there is anything to record.
 pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
     while let Err(reason) = member.replication.check_recovered() {
         member.held_up.send_replace(Some(format!("{NO_WRITES_YET}: {reason}")));
@@ -96,11 +96,11 @@ async fn take_over_sequences(member: &Member, epoch: Epoch) {
 
 async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<String> {
     let (begun, me) = (Instant::now(), member.me);
-    // What had arrived when the time was up. It is applied before the first write, whatever else is missing.
+    // The positions received when the timeout expired. They are always applied before the first write.
     let mut received = None;
     while !member.has_older_peer() {
         let (mut lacking, may_begin) = match close(member, epoch).await {
-            // Only its agent has started anew.
+            // This node was already the primary; only its agent has restarted.
             Some(closed) if closed.values().any(|closed| closed.last == Some((epoch, me))) => break,
             Some(closed) => match catch_up(member, epoch, &closed).await {
                 Ok(()) => {
@@ -140,7 +140,7 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
     None
 }
 
-/// Closes the earlier epochs and waits until no write of them passes; `None` if no majority answers.
+/// Closes the earlier epochs and waits until their writes are no longer forwarded; `None` if no majority responds.
 async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, CloseResponse>> {
     let ask = |node: NodeId| async move {
         loop {
@@ -155,7 +155,7 @@ async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, CloseRe
         }
     };
     let state = member.raft.state();
-    // One that joins or leaves has a router, and no vote.
+    // A joining or leaving member has a router but no vote.
     let voters: Vec<_> = state.active_nodes().collect();
     let mut asked: FuturesUnordered<_> = state.present().map(|(node, _)| node).map(ask).collect();
     let (mut closings, mut answers) = (TakeoverReports::default(), BTreeMap::new());
@@ -180,8 +180,8 @@ async fn close(member: &Member, epoch: Epoch) -> Option<BTreeMap<NodeId, CloseRe
     }
 }
 
-/// Records the end of the previous term, and waits until this node shows all that those who answer have of the last
-/// primary; else says what it lacks.
+/// Records the end of the previous term, and waits until this node has applied everything that the responding members
+/// have from the previous primary. The error describes what is missing.
 async fn catch_up(
     member: &Member,
     epoch: Epoch,
@@ -189,7 +189,7 @@ async fn catch_up(
 ) -> Result<()> {
     let state = member.raft.state();
     let last: Vec<_> = closed.values().map(|closed| closed.last.map(|(_, node)| node)).collect();
-    // An agent that has started since does not know who it was.
+    // An agent that has restarted since does not know which node was the primary.
     let may_have_been = |node: &NodeId| last.contains(&Some(*node)) || last.contains(&None);
     let mut origins: Vec<_> = state.present().map(|(node, _)| node).filter(may_have_been).collect();
     origins.extend(state.open_terms().map(|term| term.node));

@@ -21,9 +21,9 @@ use super::unlogged::UnloggedTables;
 use super::{gaps, takeover, term};
 use crate::failover;
 
-/// How often the lease is renewed within its length.
+/// The number of renewals per lease duration.
 const RENEWALS: u32 = 8;
-/// How long a node that the routers did not reach stays out of the choice: nobody tries it meanwhile.
+/// How long a node that the routers could not reach is excluded as a candidate. No router connects to it meanwhile.
 const UNREACHED_FOR: Duration = Duration::from_secs(10);
 
 /// The results of the primary's renewal requests.
@@ -32,7 +32,7 @@ struct RenewalState {
     cannot_reach: BTreeSet<NodeId>,
 }
 
-/// Follows the cluster's state until `stop`.
+/// Tracks the cluster state until `stop`.
 pub(super) async fn run(
     member: Arc<Member>,
     gossip: gossip::Handle,
@@ -105,7 +105,7 @@ async fn follow(member: &Member, gossip: &gossip::Handle, unlogged: &mut Unlogge
     }
 }
 
-/// Renews the lease with each member by itself, so that a silent one holds up no other. It never returns.
+/// Renews the lease with each member independently, so that an unresponsive member delays no other. Never returns.
 async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
     let lease = Lease::new(member.me, state.active_nodes().collect(), member.config.lease_ms);
     let answers = watch::Sender::new(RenewalState { lease, cannot_reach: BTreeSet::new() });
@@ -130,7 +130,7 @@ async fn hold(member: &Member, state: &ClusterState, gossip: &gossip::Handle) {
                     cannot_reach.len() > state.active_nodes().count() / 2,
                 );
             }
-            // Also without an answer: what is to happen without a majority may have been changed.
+            // Also wake up without a response: the policy for a lost majority may have changed.
             let _ = tokio::time::timeout(2 * pause(member), answered.changed()).await;
         }
     };
@@ -147,7 +147,7 @@ async fn renew(
     let mut is_silent = false;
     loop {
         let (asked, asked_ms) = (Instant::now(), Permit::now_ms());
-        // One that is silent is promised nothing: the next primary would have to wait for it.
+        // Promise nothing to an unresponsive member, because the next primary would have to wait for the promise.
         let (here_ms, until_ms) = match (is_silent, &answers.borrow().lease) {
             (true, _) => (0, 0),
             (false, lease) => (lease.until_ms(asked_ms), lease.until_at_ms(node, asked_ms)),
@@ -172,7 +172,7 @@ async fn renew(
                 answers.cannot_reach.remove(&node);
                 answers.cannot_reach.extend(cannot_reach.then_some(node));
             });
-            // Its clients wait for what can be told now.
+            // The member's clients are waiting for a permit that can be granted now.
             if until_ms <= clock_ms
                 && answers.borrow().lease.until_ms(answered_ms) > answered_ms + length_ms / 2
             {
@@ -180,7 +180,7 @@ async fn renew(
             }
         }
         tick::rest(pause(member)).await;
-        // Each question that arrives there makes the next primary wait, also if no answer arrives here.
+        // Each request that reaches the member delays the next primary, even if its response is lost.
         while member.peers.is_silent_since(node, asked) {
             tick::rest(pause(member)).await;
         }

@@ -1,4 +1,4 @@
-//! Tells the local server whether it is the primary, for `synapsedb.is_primary()` and the schedulers that depend on it.
+//! Informs the local server whether it is the primary, for `synapsedb.is_primary()` and dependent schedulers.
 //!
 //! **Runs on:** the primary. **Invariant:** a server reports the write lease only while its agent holds it, apart from
 //! one polling interval, or the session's timeout if the agent is frozen.

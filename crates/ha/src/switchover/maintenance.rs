@@ -16,7 +16,7 @@ use utoipa::{OpenApi, ToSchema};
 
 use super::{Switchover, SwitchoverRequest};
 
-/// The service under which an agent tells how many transactions its clients have on a node.
+/// The service that returns the number of transactions that an agent's clients have on a node.
 pub(super) const WORKING: &str = "switchover.working";
 /// How long the transactions of a drained node are waited for, and how often they are counted.
 const DRAINED_WITHIN: Duration = Duration::from_secs(10);
@@ -110,7 +110,7 @@ async fn maintenance(
 }
 
 impl Switchover {
-    /// What an operator has done and may forget to take back.
+    /// Warnings about temporary states that an operator has set and might forget to undo.
     pub(super) fn warnings(&self) -> Vec<String> {
         let (state, me) = (self.raft.state(), self.me);
         let own = state
@@ -132,11 +132,11 @@ impl Switchover {
         Ok(outcome)
     }
 
-    /// Waits until no router has a transaction on a node; answers how many are left.
+    /// Waits until no router has a transaction on a node; returns how many remain.
     async fn wait_idle(&self, node: NodeId) -> u64 {
         let begun = Instant::now();
         loop {
-            // First: by then the others have heard of it.
+            // Sleep first, so that the other agents have learned of the drain.
             tokio::time::sleep(COUNTED_EVERY).await;
             let others = self.count_at_others(WORKING, &node, 10 * COUNTED_EVERY).await;
             let open = self.router.working_at(node).await + others.as_ref().unwrap_or(&0);

@@ -42,25 +42,25 @@ use crate::failover;
 pub use pause::Handle;
 use prepared::PreparedTransactions;
 
-/// The service under which an agent holds up its clients' writes.
+/// The service that makes an agent hold its clients' writes.
 const HOLD: &str = "switchover.hold";
-/// How long writes wait at the most.
+/// The maximum time for which writes are held.
 const HELD_FOR: Duration = Duration::from_millis(500);
-/// How long of that transactions have to end, and how often is looked whether they have.
+/// How much of that time transactions have to finish, and how often they are counted.
 const ENDED_WITHIN: Duration = Duration::from_millis(200);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
-/// How long the cluster may take to agree. Writes that went on before that is known would go to the old primary.
+/// The timeout for committing the change. Writes that resumed before the outcome is known would go to the old primary.
 const AGREED_WITHIN: Duration = Duration::from_secs(10);
-/// How long another agent may take to answer.
+/// The timeout for another agent's response.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(150);
-/// The pause in which writes go on, before it is tried again.
+/// The delay between attempts, during which writes continue.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The waits above double after every second attempt, up to this factor: commits that wait for a quorum one after the
 /// other need longer than the first attempts allow.
 const PATIENCE_MAX: u32 = 4;
 /// How long a switchover waits for the new primary to accept writes.
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long it is tried.
+/// The total time for all attempts.
 const TRIED_FOR: Duration = Duration::from_secs(15);
 /// How many syncs of the primary's disk, each with a round trip, extend [`ENDED_WITHIN`] and [`HELD_FOR`].
 const STEPS_TO_END: u32 = 8;
@@ -72,14 +72,14 @@ const SYNC_TIME_MAX: Duration = Duration::from_secs(3);
 /// transactions that its clients have open on the primary.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct HoldRequest {
-    /// Another number in each attempt: what comes late from an earlier one changes nothing.
+    /// Unique to each attempt, so that a delayed request of an earlier attempt has no effect.
     holder: u64,
     primary: NodeId,
-    /// 0 lets them go on.
+    /// 0 releases the writes.
     for_ms: u64,
-    /// Only tells how many there are.
+    /// Only counts the open transactions.
     looks: bool,
-    /// Before they go on, this agent must know of the primary in this epoch.
+    /// The agent must know the primary of this epoch before it releases the writes.
     #[serde(default)]
     epoch: u64,
     /// The same for the version of the shard map.
@@ -96,11 +96,11 @@ struct HoldRequest {
 /// The parameters of a switchover.
 #[derive(Clone, Copy, Debug, Default)]
 struct SwitchoverRequest {
-    /// The primary that is to be replaced; without it, whichever there is.
+    /// The primary to replace; by default, the current primary.
     from: Option<NodeId>,
-    /// The next one; without it, the one with the best rank.
+    /// The new primary; by default, the node with the best rank.
     to: Option<NodeId>,
-    /// Also if transactions do not end in time: they are rolled back.
+    /// Proceeds even if transactions do not finish in time; they are rolled back.
     force: bool,
     /// The reason for an automatic switchover, which respects a pause of failover and starts a cooldown.
     reason: Option<Reason>,
@@ -129,15 +129,15 @@ struct SwitchoverSummary {
 /// Why a switchover did not take place.
 #[derive(Debug, thiserror::Error)]
 enum SwitchoverError {
-    /// It cannot be as it is asked.
+    /// The request is invalid as specified.
     #[error("{0}. Nothing was changed")]
     Refused(String),
-    /// It may be another time.
+    /// The switchover failed, but a later attempt may succeed.
     #[error("{0}. The primary is unchanged")]
     Failed(String),
 }
 
-/// Reads and changes who the primary is.
+/// Queries and changes the primary.
 #[derive(Clone)]
 struct Switchover {
     me: NodeId,
@@ -151,7 +151,7 @@ struct Switchover {
     router: router::Handle,
 }
 
-/// Makes the component.
+/// Creates the component.
 pub fn new(dependencies: Dependencies<'_>) -> Component<Handle> {
     let Dependencies { cluster, replication, failover, router, databases } = dependencies;
     let ClusterHandles { identity, peers, gossip, raft, .. } = cluster;
@@ -203,14 +203,14 @@ impl Switchover {
                     .shards_in(hold.database)
                     .is_none_or(|map| map.version >= hold.shard_version)
         });
-        // One that does not hear of it lets them go when their time is over.
+        // An agent that does not learn of the change releases the writes when the hold expires.
         if !matches!(tokio::time::timeout(AGREED_WITHIN, knows).await, Ok(Ok(_))) {
             return 0;
         }
         match (hold.looks, hold.for_ms) {
             (true, _) => {}
             (false, 0) => {
-                // The workers look where writes go now.
+                // The workers look up the current target of writes.
                 let open = self.router.writing_at(hold.primary).await;
                 self.router.let_writes_go(hold.holder);
                 return open;
@@ -230,7 +230,8 @@ impl Switchover {
         open
     }
 
-    /// Has all agents that live do so; how many transactions are open, or who does not answer.
+    /// Sends the request to all live agents. Returns the number of open transactions; fails if an agent does not
+    /// respond.
     async fn hold(&self, hold: HoldRequest) -> Result<u64> {
         let lets_go = hold.for_ms == 0 && !hold.looks;
         let patience = Duration::from_millis(hold.for_ms).div_duration_f64(HELD_FOR);
@@ -243,7 +244,7 @@ impl Switchover {
         Ok(own + others?)
     }
 
-    /// The sum of what the other agents that live answer.
+    /// The sum of the counts that the other live agents return.
     async fn count_at_others(
         &self,
         service: &'static str,
@@ -257,11 +258,11 @@ impl Switchover {
         join_all(asked).await.into_iter().sum()
     }
 
-    /// Lets the writes go on, everywhere as soon as that is known there; nobody waits for it.
+    /// Releases the writes in the background. Each agent does so as soon as it knows the epoch.
     fn let_go(&self, hold: HoldRequest, epoch: u64) {
         let this = self.clone();
         tokio::spawn(async move {
-            // Who does not hear it goes on by itself.
+            // An agent that misses the request releases the writes automatically.
             let _ = this.hold(HoldRequest { for_ms: 0, looks: false, epoch, ..hold }).await;
         });
     }
@@ -331,7 +332,7 @@ impl Switchover {
         tokio::time::timeout(TAKEOVER_WAIT_MAX, taken_over).await.is_ok()
     }
 
-    /// Lets writes wait until the next primary may take them; answers by what and since when. If it fails, they go on.
+    /// Holds writes until the new primary may accept them. Returns the hold and its start time; releases it on failure.
     async fn try_once(
         &self,
         from: NodeId,
@@ -368,7 +369,7 @@ impl Switchover {
                 bail!(reason);
             }
             self.hold(HoldRequest { for_ms: for_ms(AGREED_WITHIN), ..hold }).await?;
-            // If the first time was over anywhere before the second one began, something may have been written.
+            // If the first hold expired on any agent before the second began, a write may have occurred.
             match left().is_zero() {
                 true => Err(anyhow!("node {to} did not catch up in time")),
                 false => Ok(()),
@@ -438,7 +439,7 @@ impl Switchover {
             .then(|| format!("node {node} is incomplete: {} (see synapsedb status)", gap.cause))
     }
 
-    /// The primary, and the one that is to follow it.
+    /// The current primary and its successor.
     fn chosen(
         &self,
         request: &SwitchoverRequest,
@@ -487,7 +488,7 @@ impl Switchover {
     }
 }
 
-/// How far a node is behind that may take writes.
+/// The replication lag of a node that can accept writes.
 fn lag_ms(view: &View, node: NodeId, me: NodeId) -> Option<u64> {
     let member = view.members.get(&node)?;
     let facts = member.facts.as_ref()?;

@@ -78,7 +78,7 @@ pub struct MemberBody {
 pub(super) struct Document;
 
 pub(super) fn routes(component: Switchover) -> Router {
-    // Load balancers ask by GET, HEAD or OPTIONS.
+    // Load balancers use GET, HEAD or OPTIONS.
     Router::new()
         .route("/primary", get(primary).options(primary))
         .route("/master", get(primary).options(primary))
@@ -91,7 +91,7 @@ pub(super) fn routes(component: Switchover) -> Router {
 }
 
 impl Switchover {
-    /// What a node has not applied of the others, as far as gossip knows.
+    /// The amount of its peers' WAL that a node has not applied, according to gossip.
     fn lag_bytes(&self, node: NodeId) -> u64 {
         let view = self.gossip.view();
         let facts = |node| view.members.get(&node).and_then(|member| member.facts.as_ref());
@@ -135,7 +135,7 @@ impl Switchover {
     }
 }
 
-/// A size as people write it in PostgreSQL's units.
+/// Parses a size with PostgreSQL's units.
 fn bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let number = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lag_is_read_as_it_is_written_for_patroni() {
+    fn lag_limits_are_parsed_in_patroni_syntax() {
         let read = [("16777216", 1 << 24), ("16MB", 1 << 24), (" 1 gb ", 1 << 30), ("0", 0)];
         for (text, expected) in read {
             assert_eq!(bytes(text), Some(expected), "{text}");

@@ -14,12 +14,12 @@ use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::watchdog;
 use synapsedb_ops::config::AgentConfig;
-use synapsedb_ops::operations;
+use synapsedb_ops::{layout, operations};
 use synapsedb_router as router;
 
 use super::FAILURE;
 
-/// How long the threads of an agent may take to end, before the next one starts beside it.
+/// How long the threads of an agent may take to end before the next agent starts alongside it.
 const IDLE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The arguments of `agent`.
@@ -67,6 +67,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         // The task may have changed the configuration.
         Startup::AfterTask => return restart(),
     }
+    layout::refuse_unfinished_join(dir, &config.postgres)?;
     let dir = dir.clone();
     let (code, identity) = serve(config, &arguments.config)?;
     // A node that cannot run may be the one that an operation repairs.
@@ -129,7 +130,7 @@ fn serve(config: AgentConfig, file: &Path) -> Result<(ExitCode, Option<Identity>
         signals.await.context("the signal handler panicked")??;
         done
     });
-    // A blocking call that hangs (a dead disk) must not keep the process.
+    // A blocking call that hangs (a failed disk) must not keep the process alive.
     let stopped = Instant::now();
     runtime.shutdown_timeout(if matches!(done, Ok(Some(_))) {
         IDLE_WITHIN
@@ -156,7 +157,7 @@ fn serve(config: AgentConfig, file: &Path) -> Result<(ExitCode, Option<Identity>
     }
 }
 
-/// Gives the clients to the next agent, and stays for as long as some need a relay.
+/// Hands the clients over to the next agent, and keeps running while any of them needs a relay.
 async fn hand_over(clients: router::Clients, node: uuid::Uuid, lock: PidFile) -> Result<()> {
     let relays = clients.pass_on(node, || {
         drop(lock);

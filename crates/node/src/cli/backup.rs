@@ -23,10 +23,10 @@ use super::{DataDir, api, print_line};
 
 pub(super) use store_arguments::StoreArguments;
 
-/// How often a backup that is being made is asked for.
+/// How often a backup in progress is polled.
 const POLL: Duration = Duration::from_millis(100);
 
-/// How many of the newest restore points are shown, whoever made them.
+/// How many of the newest restore points are shown, regardless of their creator.
 const OWN_POINTS_SHOWN: usize = 12;
 
 /// The verbs of `backup`.
@@ -263,7 +263,7 @@ fn now(arguments: &NowArguments) -> Result<()> {
     Ok(())
 }
 
-/// A size for people.
+/// Formats a size in human-readable form.
 pub(super) fn size(bytes: u64) -> String {
     match bytes {
         0..1_048_576 => format!("{} KiB", bytes.div_ceil(1024)),
@@ -330,7 +330,7 @@ fn list_points(arguments: &ListArguments) -> Result<()> {
     }
     let row = |point: &points::Point| vec![point.name.clone(), record::seconds(point.at)];
     let header = ["NAME", "HOLDS ALL UNTIL"];
-    // Those of every few minutes are of interest while they are new.
+    // The periodic restore points are of interest only while they are recent.
     let is_shown = |(place, point): &(usize, &points::Point)| {
         *place < OWN_POINTS_SHOWN || !point.name.starts_with(points::OWN)
     };

@@ -110,7 +110,7 @@ fn render(conflicts: &[Value]) -> String {
     output::table(header, conflicts.iter().map(line).collect())
 }
 
-/// An instant as it is sent: `10m` is ten minutes before `now`, everything else is left to the server.
+/// The timestamp to send: `10m` is ten minutes before `now`, and everything else is left to the server.
 pub(super) fn instant(text: &str, now: SystemTime) -> Result<String> {
     let unit = |unit: char| match unit {
         's' => Some(1),

@@ -3,17 +3,32 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use serde::Serialize;
 use synapsedb_core::doctor::{Finding, Severity};
 use synapsedb_ops::doctor::DoctorBody;
 
 use super::output::{Options, Output};
-use super::{DEGRADED, config, print_line};
+use super::{DEGRADED, config, print_line, status};
+
+#[derive(Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    body: &'a DoctorBody,
+    /// The notes of `synapsedb status`, which do not affect the exit status.
+    notes: &'a [String],
+}
 
 pub(super) fn run(arguments: &Options) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let body: DoctorBody = config::get(&cluster, "/doctor")?;
+    let notes = status::collect(&cluster).notes;
+    if !arguments.format.is_json() {
+        notes.iter().for_each(|note| print_line(format_args!("{:<9} {note}\n", "NOTE")));
+    }
     match arguments.format.get() {
-        Output::Json => print_line(serde_json::to_string_pretty(&body)?),
+        Output::Json => {
+            print_line(serde_json::to_string_pretty(&Report { body: &body, notes: &notes })?);
+        }
         Output::Table if body.findings.is_empty() => print_line("No problems found."),
         Output::Table => {
             body.findings.iter().for_each(print_finding);

@@ -37,7 +37,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if arguments.destroy && !arguments.yes {
         confirm(&data)?;
     }
-    // Which nodes there are on other machines, these know.
+    // The running agents know which nodes exist on other hosts.
     hand_over(&arguments.data.cluster().unwrap_or_else(|_| cluster.clone()));
     let stopped = stop(&cluster)?;
     super::print_line(format_args!(
@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if arguments.destroy {
         destroy(&cluster)?;
         let backups = data.join(synapsedb_backup::FOLDER);
-        // Only an empty one goes.
+        // Only an empty directory is removed.
         let _ = std::fs::remove_dir(&backups);
         let _ = std::fs::remove_dir(&data);
         super::print_line(match backups.exists() {
@@ -62,7 +62,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Where other machines go on, one of them becomes the primary first, so that no client gets an error.
+/// If other hosts keep running, switches over to one of them first, so that no client gets an error.
 fn hand_over(cluster: &Cluster) {
     let here = cluster.here();
     let Some(node) = here.first().filter(|_| here.len() < cluster.nodes.len()) else { return };
@@ -82,7 +82,7 @@ fn confirm(data: &Path) -> Result<()> {
     output::prompt(&format!("Remove the cluster in {} with all its data?", data.display()))
 }
 
-/// Stops supervisor, agents and servers, also those that a killed one left; tells whether there were any.
+/// Stops the supervisor, agents and servers, including those left by a killed parent; returns whether any ran.
 pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     let mut stopped = false;
     let mut progress = Progress::start("Stopping the cluster");
@@ -123,10 +123,10 @@ pub(super) fn stop(cluster: &Cluster) -> Result<bool> {
     Ok(stopped)
 }
 
-/// Removes what `init` made, and nothing else; `cluster.json` last, so that an interruption can be continued.
+/// Removes only what `init` created. `cluster.json` is removed last, so that an interrupted run can be resumed.
 pub(super) fn destroy(cluster: &Cluster) -> Result<()> {
     let mut names = vec!["ca".to_owned(), "ca.partial".to_owned()];
-    // Also of nodes that have left.
+    // This includes the nodes that have left.
     for number in 1..=NodeId::MAX {
         names.push(format!("node-{number}"));
         names.push(format!("node-{number}.partial"));
@@ -154,7 +154,7 @@ pub(super) fn destroy(cluster: &Cluster) -> Result<()> {
     for name in names {
         remove(&cluster.data.join(name))?;
     }
-    // Something that is not ours keeps the directory.
+    // The directory remains if it contains foreign files.
     let _ = std::fs::remove_dir(&cluster.data);
     Ok(())
 }

@@ -9,7 +9,7 @@ pub(super) fn url(login: &str, host: &str, port: u16) -> String {
     format!("postgresql://{login}@{host}:{port}/synapsedb")
 }
 
-/// The list that `up` ends with.
+/// The list that `up` prints last.
 pub(super) fn list(cluster: &Cluster) -> String {
     let mut lines = Vec::new();
     let mut row = |what: &str, command: String| lines.push(format!("  {what:<22}{command}"));
@@ -17,7 +17,7 @@ pub(super) fn list(cluster: &Cluster) -> String {
     let default_password = super::login::has_default_password(cluster);
     let login = if default_password { "synapsedb:synapsedb" } else { "synapsedb" };
     let psql = |host, port| format!("psql \"{}\"", url(login, host, port));
-    // The agents of one machine share the endpoints; those of several have them on each.
+    // The agents of one host share the endpoints; with several hosts, each host has its own.
     let any = first.host_name();
     row("read (any node)", psql(any, cluster.read_port));
     row("write (the primary)", psql(any, cluster.write_port));

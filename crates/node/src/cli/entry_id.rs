@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_names_its_node() {
+    fn an_entry_id_is_parsed_with_an_optional_node() {
         assert_eq!("2/17".parse(), Ok(EntryId { node: Some(2), number: 17 }));
         assert_eq!("17".parse(), Ok(EntryId { node: None, number: 17 }));
         for text in ["", "/", "2/", "/17", "a/1", "1/2/3"] {

@@ -15,11 +15,23 @@ pub(super) fn collect(cluster: &Cluster, reports: &[NodeReport]) -> Vec<String> 
             hints.push(hint);
         }
     }
-    let responding = reports.iter().filter(|report| report.answers).count();
-    if responding > 0 && responding * 2 <= reports.len() {
+    if reports.iter().any(|report| report.answers) && !has_majority(reports) {
         hints.push("if those nodes are permanently lost, run `synapsedb recover`".to_owned());
     }
     hints
+}
+
+/// Whether a majority of the Raft voters responds. Joining and leaving nodes do not vote.
+fn has_majority(reports: &[NodeReport]) -> bool {
+    let statuses = reports.iter().filter_map(|report| report.raft.as_ref());
+    let newest = statuses.max_by_key(|raft| raft["applied_index"].as_u64());
+    let voters =
+        newest.and_then(|raft| serde_json::from_value::<Vec<u16>>(raft["voters"].clone()).ok());
+    let voters = voters
+        .filter(|voters| !voters.is_empty())
+        .unwrap_or_else(|| reports.iter().map(|report| report.id).collect());
+    let responding = reports.iter().filter(|report| report.answers && voters.contains(&report.id));
+    responding.count() > voters.len() / 2
 }
 
 fn for_node(cluster: &Cluster, node: &Node, report: &NodeReport) -> Option<String> {

@@ -24,7 +24,7 @@ pub(super) struct Arguments {
     format: Format,
 }
 
-/// A moment, as the entries have theirs.
+/// Parses a point in time into the timestamp format of the entries.
 fn parse_since(text: &str) -> Result<String> {
     let instant = conflicts::instant(text.trim(), SystemTime::now())?;
     let at = OffsetDateTime::parse(&instant, &Rfc3339).with_context(|| {
@@ -57,7 +57,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     if !answered {
         bail!(api::NO_AGENT_RESPONDS);
     }
-    // All are in UTC and of one length.
+    // All timestamps are in UTC and have the same length.
     entries.retain(|entry| since.as_ref().is_none_or(|since| field(entry, "at") >= *since));
     entries.sort_by_key(|entry| field(entry, "at"));
     if arguments.format.is_json() {

@@ -67,13 +67,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether the agents will be told that this is for trying and testing.
+/// Whether the agents will be configured for development and testing.
 fn is_development() -> bool {
     std::env::var("SYNAPSEDB_NODE__DEVELOPMENT").is_ok_and(|value| value == "true")
 }
 
 impl LayoutArguments {
-    /// The cluster in the directory, or a new one; tells whether it was made now.
+    /// Returns the cluster in the directory or creates one, and whether it was just created.
     pub(super) fn find_or_create(&self) -> Result<(Cluster, bool)> {
         let data = self.data.path()?;
         let found = layout::find(&data)?;
@@ -87,7 +87,8 @@ impl LayoutArguments {
         if known.is_none() && !hosts.is_empty() && is_default && !is_development() {
             bail!(
                 "cannot create a multi-host cluster: the nodes would be reachable over the network, and there is no \
-                 password; nothing was created. Set POSTGRES_PASSWORD or POSTGRES_PASSWORD_FILE"
+                 password other than the default; nothing was created. Set POSTGRES_PASSWORD or \
+                 POSTGRES_PASSWORD_FILE to a password other than \"{DEFAULT_PASSWORD}\""
             );
         }
         let bin_dir = self.bin_dir.as_deref().map(std::path::absolute).transpose()?;

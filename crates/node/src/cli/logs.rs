@@ -11,7 +11,7 @@ use synapsedb_cluster::os::log_file::{FILES_KEPT_MAX, Follower, rotated};
 
 use super::DataDir;
 
-/// How often the files are looked at with `-f`.
+/// How often the files are polled with `-f`.
 const POLL: Duration = Duration::from_millis(200);
 /// How much of a file's end is read for its last lines.
 const TAIL_BYTES: u64 = 1024 * 1024;

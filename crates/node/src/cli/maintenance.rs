@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use serde_json::json;
-use synapsedb_core::state::Maintenance;
+use synapsedb_core::state::{Maintenance, MemberStatus};
 use synapsedb_ops::client::agents::Agents;
 
 use super::progress::Progress;
@@ -31,8 +31,16 @@ pub(super) fn pause(data: &DataDir, paused: bool) -> Result<ExitCode> {
 pub(super) fn run(arguments: &Arguments, maintenance: Option<Maintenance>) -> Result<ExitCode> {
     let cluster = arguments.data.cluster()?;
     let id = cluster.node(arguments.node)?.id;
+    let agents = Agents::new(&cluster);
+    let status = || agents.state_now()?.members.get(&id).map(|member| member.status);
+    if maintenance.is_none() && status() == Some(MemberStatus::Leaving) {
+        bail!(
+            "cannot resume node {id}, which is being removed; nothing was changed. To keep the node, run `synapsedb \
+             node reseed {id}`"
+        );
+    }
     let progress = Progress::start("Updating the cluster state");
-    let left = Agents::new(&cluster).set_maintenance(id, maintenance);
+    let left = agents.set_maintenance(id, maintenance);
     progress.clear();
     match (maintenance, left?) {
         (None, _) => print_line(format_args!("Node {id} is in service.")),

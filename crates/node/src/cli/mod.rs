@@ -59,11 +59,12 @@ use synapsedb_ops::client::agents::load_cluster;
 use synapsedb_ops::client::{api, health};
 use synapsedb_ops::layout::Cluster;
 
+use crate::build_info::VERSION;
 use logging::log_to_stderr;
 
-/// Exit code: it failed, or the answer is no.
+/// Exit code: the command failed, or its result is negative.
 const FAILURE: u8 = 1;
-/// Exit code of `status`, `repl` and `conflicts`: the cluster works, but not all of it.
+/// Exit code of `status`, `repl` and `conflicts`: the cluster works, but is degraded.
 const DEGRADED: u8 = 3;
 /// Exit code of `verify` and `schema diff`: the nodes differ.
 const DIFFERENT: u8 = 4;
@@ -73,7 +74,7 @@ const DIFFERENT: u8 = 4;
 /// Exit status: 0 success, 1 failure, 2 usage error, 3 degraded (status, repl, conflicts, orphans, txn, doctor), 4 the
 /// nodes differ (verify, schema diff).
 #[derive(Parser)]
-#[command(name = "synapsedb", version, disable_help_subcommand = true)]
+#[command(name = "synapsedb", version = VERSION, disable_help_subcommand = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -228,7 +229,7 @@ struct DatabaseSelection {
 }
 
 impl DatabaseSelection {
-    /// These options, or those that were given before the verb.
+    /// These options, or those that were given before the subcommand.
     fn or(&self, before: &Self) -> Self {
         Self {
             data: DataDir { dir: self.data.dir.clone().or_else(|| before.data.dir.clone()) },
@@ -304,7 +305,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Completions { shell } => documentation::completions(shell),
         Command::Man { dir } => documentation::man_pages(&dir),
         Command::Version => {
-            print_line(format_args!("synapsedb {}", env!("CARGO_PKG_VERSION")));
+            print_line(format_args!("synapsedb {VERSION}"));
             Ok(ExitCode::SUCCESS)
         }
     }

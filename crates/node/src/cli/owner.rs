@@ -7,18 +7,18 @@ use std::process::Command;
 
 use synapsedb_ops::layout::CLUSTER_FILE;
 
-/// Where root's clusters are, which a package may have given to another user.
+/// The location of root's clusters, whose ownership a package may have given to another user.
 pub(super) const SYSTEM_DATA: &str = "/var/lib/synapsedb";
 /// The environment variable that preserves the original user ID for the audit log.
 pub(super) const CALLER_UID: &str = "SYNAPSEDB_CALLER_UID";
 
-/// Begins this program anew as the user whose cluster is in `data`, if this is root and that is somebody else. Returns
-/// if there is nothing to do, or that user may not run the program.
+/// If run by root, re-executes this program as the user who owns the cluster in `data`, unless that is root too.
+/// Returns if there is nothing to do, or if that user may not run the program.
 pub(super) fn become_owner(data: &Path) {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    // A directory that is still empty says it only where packages make one.
+    // The owner of an empty directory counts only at the location where packages create it.
     let said = data.join(CLUSTER_FILE).metadata();
     let said = said
         .or_else(|error| if data == Path::new(SYSTEM_DATA) { data.metadata() } else { Err(error) });
@@ -30,7 +30,7 @@ pub(super) fn become_owner(data: &Path) {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     let mut command = Command::new(&program);
-    // Root's own folder may be closed to that user: programs then look up theirs.
+    // Root's home directory may be inaccessible to that user; programs then look up that user's own.
     command.arg0(name).args(arguments).env("SYNAPSEDB_DATA", data).env_remove("HOME");
     command.env(CALLER_UID, "0");
     let error = command.uid(owner.uid()).gid(owner.gid()).exec();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// A line that says what is being waited for.
+/// A line that shows what the command is waiting for.
 pub(super) struct Progress {
-    /// `None` when stderr is no terminal.
+    /// `None` when stderr is not a terminal.
     bar: Option<ProgressBar>,
     last: String,
 }
@@ -53,7 +53,7 @@ impl Progress {
         self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
     }
 
-    /// Takes the line away.
+    /// Removes the line.
     pub(super) fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -98,7 +98,7 @@ pub(super) fn admin_password(cluster: &Cluster) -> Result<Option<String>> {
     Ok((!login::is_rejected(cluster, admin::ROLE, password)).then(|| password.to_owned()))
 }
 
-/// The node, if the first word is a number, and what is left for psql; a `--` between them is not needed.
+/// The node, if the first word is a number, and the remaining arguments for psql; a `--` between them is optional.
 fn split(words: &[String]) -> (Option<u16>, &[String]) {
     let (node, rest) = match words.split_first() {
         Some((first, rest)) => match first.parse() {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_first_number_is_the_node_and_the_rest_is_for_psql() {
+    fn a_leading_number_selects_the_node_and_other_arguments_go_to_psql() {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(split(&words("2 -c x")), (Some(2), &words("-c x")[..]));
         assert_eq!(split(&words("2 -- -c x")), (Some(2), &words("-c x")[..]));

@@ -6,10 +6,10 @@ use serde_json::Value;
 
 use super::output::{self, field};
 
-/// Tables that are named of one cause.
+/// The number of tables that are listed per cause.
 const TABLES_SHOWN: usize = 3;
 
-/// What changes in quarantine have in common: their kind, the server's code, and the reason without what differs.
+/// What quarantined changes have in common: their kind, the SQLSTATE, and the reason without its variable parts.
 type Cause = (String, String, String);
 
 /// The changes of one cause.
@@ -20,7 +20,7 @@ struct Group {
     tables: BTreeSet<String>,
 }
 
-/// A table of the causes, those with the most changes first; below it what to do next.
+/// A table of the causes, ordered by descending number of changes, followed by the next steps.
 pub(super) fn render(entries: &[Value]) -> String {
     let mut groups: BTreeMap<Cause, Group> = BTreeMap::new();
     for entry in entries {
@@ -61,12 +61,12 @@ fn tables(names: &BTreeSet<String>) -> String {
 /// The first line of a reason without names and numbers, which differ from change to change.
 fn general(reason: &str) -> String {
     let line = reason.lines().next().unwrap_or_default();
-    // The code stays as it is: `ERROR 42704: …`.
+    // The SQLSTATE is kept: `ERROR 42704: …`.
     let code = line.strip_prefix("ERROR ").and_then(|rest| rest.find(": ")).map_or(0, |at| at + 6);
     let (code, line) = line.split_at(code);
     let mut general = code.to_owned();
     for (at, part) in line.split('"').enumerate() {
-        // What stands between quotation marks is a name.
+        // Text between quotation marks is a name.
         if at % 2 == 1 {
             general.push('…');
             continue;
@@ -82,7 +82,7 @@ fn general(reason: &str) -> String {
     general
 }
 
-/// What mends a cause, by the server's code.
+/// The remedy for a cause, by SQLSTATE.
 fn remedy(kind: &str, code: &str) -> &'static str {
     match code {
         _ if kind == "undecodable" => {
@@ -113,7 +113,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn changes_of_one_cause_are_one_line() {
+    fn changes_with_the_same_cause_are_summarized_in_one_line() {
         let entry = |node: u16, table: &str, role: &str| {
             json!({"node": node, "schema_name": "public", "table_name": table, "kind": "ddl", "sqlstate": "42704",
                 "reason": format!("ERROR 42704: role \"{role}\" does not exist (17)")})

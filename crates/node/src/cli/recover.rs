@@ -19,7 +19,7 @@ use synapsedb_ops::supervisor;
 use super::progress::Progress;
 use super::{DataDir, api, health, output, print_line};
 
-/// How long the nodes that are left may take to apply what they have, and to be ready afterwards.
+/// How long the surviving nodes may take to apply what they have received, and to become ready afterwards.
 const TIMEOUT: Timeout = Timeout::Stall(Duration::from_secs(120));
 
 /// The arguments of `recover`.
@@ -37,7 +37,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let mut cluster = arguments.data.cluster()?;
-    // Without a leader nobody has told this machine who has joined since.
+    // Without a leader, this host has not learned which nodes have joined since.
     if let Ok((_, status)) = api::get_first(&cluster, "/raft/status") {
         cluster.learn(&serde_json::from_value(status["state"].clone())?);
     }
@@ -53,17 +53,18 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         output::confirm("Are these nodes permanently shut down?")?;
     }
     let (agents, mut progress) = (Agents::new(&smaller), Progress::start("Recovering"));
-    // Nothing is applied of a removed node after a start.
+    // After a restart, no transactions of a removed node are applied.
     let equal = agents.wait(&mut progress, "Applying received transactions", TIMEOUT, |agents| {
         let left = || smaller.nodes.iter().map(|node| node.id);
         lost.iter().try_for_each(|node| agents.equal_among(left(), *node, Lsn::ZERO).map(drop))
     });
     if let Err(error) = equal {
-        // Such as a transaction that had seen one that is lost.
+        // For example, a transaction that depends on a lost transaction.
         print_line(format_args!(
             "{error:#}. The remaining transactions are also lost; compare the nodes with `synapsedb verify` afterwards."
         ));
     }
+    let fenced = agents.states().get(&founder.id).and_then(|state| fenced_survivor(state, &lost));
     let place = stop_agent(&cluster, founder)?;
     let config = AgentConfig::of_node(&cluster.node_dir(founder.id))?;
     super::runtime()?.block_on(raft::restore_quorum(
@@ -74,22 +75,44 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     layout::write_members(&smaller, founder.id)?;
     layout::save(&smaller)?;
     drop(place);
-    let next = if supervisor::running(&cluster).is_some() {
+    let next = if supervisor::running(&cluster).is_none() {
+        format!("Start the agent of node {} again.", founder.id)
+    } else if fenced.is_some() {
+        // No node becomes ready without a primary.
+        agents.wait(&mut progress, "Starting", TIMEOUT, |agents| {
+            let state = agents.state_now().context("no agent has a Raft leader")?;
+            ensure!(
+                state.present().all(|(node, _)| !lost.contains(&node)),
+                "the lost nodes are still members"
+            );
+            Ok(())
+        })?;
+        "The cluster has a quorum again.".to_owned()
+    } else {
         agents.wait(&mut progress, "Starting", TIMEOUT, |_| {
             smaller.nodes.iter().try_for_each(health::ready)
         })?;
         "The cluster accepts writes again.".to_owned()
-    } else {
-        format!("Start the agent of node {} again.", founder.id)
     };
     progress.clear();
     print_line(format_args!(
         "The lost nodes are removed. {next} Add nodes with `synapsedb node join`, and take a backup."
     ));
+    if let Some(node) = fenced {
+        print_line(format_args!(
+            "All remaining nodes are fenced, so clients are not served until you run `synapsedb node resume {node}`."
+        ));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// The node that knows most of what was agreed, and the members that do not answer.
+/// The first surviving active node, if all of them are fenced.
+fn fenced_survivor(state: &ClusterState, lost: &[NodeId]) -> Option<NodeId> {
+    let survivors = || state.active_nodes().filter(|node| !lost.contains(node));
+    survivors().next().filter(|_| survivors().all(|node| state.is_fenced(node)))
+}
+
+/// The node with the highest applied Raft index, and the members that do not respond.
 fn choose(cluster: &Cluster) -> Result<(&Node, Vec<NodeId>)> {
     let answers = api::get_all(cluster, None, "/raft/status", &[])?;
     let left: Vec<_> =

@@ -11,9 +11,9 @@ use super::output::{self, DatabaseOptions, Output, field};
 use super::progress::Progress;
 use super::{DEGRADED, DatabaseSelection, api, quarantine_summary};
 
-/// How many changes are asked for to be tried again.
+/// How many changes are requested per batch of retries.
 const RETRY_BATCH_SIZE: u32 = 1000;
-/// After how many tries it is told how far that is.
+/// The number of retries between two progress reports.
 const PROGRESS_INTERVAL: usize = 100;
 
 /// The arguments of `repl`.
@@ -101,8 +101,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
 }
 
-/// Tries everything that waits, on each node in the order in which it was put aside: a table comes before its rows.
-/// What is applied may let others through, so it goes on until a round leads to nothing.
+/// Retries all quarantined changes, on each node in quarantine order, so that a table precedes its rows. An applied
+/// change may unblock others, so this repeats until a round makes no progress.
 fn retry_all(cluster: &Cluster, node: Option<u16>) -> Result<ExitCode> {
     let nodes = match node {
         Some(node) => vec![cluster.node(node)?],
@@ -235,7 +235,7 @@ fn cell(row: &Value, own: &str, origin: &str) -> String {
     }
 }
 
-/// What is wrong with a node's row of the matrix, a sentence each.
+/// The problems in a node's row of the matrix, one sentence each.
 fn problems(row: &Value) -> Vec<String> {
     let node = field(row, "node");
     let Some(lanes) = row.get("lanes").and_then(Value::as_array) else {
@@ -302,7 +302,7 @@ fn quarantine(
     Ok(report_unreachable(&unreachable))
 }
 
-/// The entries of all nodes, each with its node, and the nodes that did not answer.
+/// The entries of all nodes, each with its node, and the nodes that did not respond.
 pub(super) fn gather(
     answers: Vec<(&synapsedb_ops::layout::Node, Result<Value>)>,
     key: &str,
@@ -318,7 +318,7 @@ pub(super) fn gather(
                     entries.push(entry);
                 }
             }
-            // One node that was asked, or all: then there is nothing to show.
+            // If the only requested node or all nodes are unreachable, there is nothing to show.
             Err(error) if unreachable.len() + 1 == asked => return Err(error),
             Err(error) => {
                 let reason = format!("{error:#}");
@@ -329,7 +329,7 @@ pub(super) fn gather(
     Ok((entries, unreachable))
 }
 
-/// Says which nodes did not answer; the exit code for it.
+/// Reports the nodes that did not respond, and returns the corresponding exit code.
 pub(super) fn report_unreachable(unreachable: &[Value]) -> ExitCode {
     for node in unreachable {
         super::eprint_line(format_args!(
@@ -346,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_not_shown_as_nothing() {
+    fn unknown_lag_is_not_shown_as_zero() {
         let lane = json!({"origin": 2, "state": "flowing", "lag_ms": 900_000, "lag_bytes": null,
             "heartbeat_age_ms": 900_100});
         let row = json!({"node": 1, "unreachable": null, "lanes": [lane]});

@@ -115,7 +115,7 @@ fn await_start(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
 }
 
 fn describe(plan: &Plan, known: Option<&Cluster>) -> String {
-    // Those of one machine share its disk.
+    // The nodes of one host share its disk.
     let nodes = known.map_or(1, |known| known.here().len().max(1)) as u64;
     let lost = match known {
         Some(_) => format!("Transactions committed after {} will be lost.\n", plan.target_time()),

@@ -14,14 +14,14 @@ use super::DataDir;
 
 /// How long the tables may take to reach every node.
 const ARRIVAL: Duration = Duration::from_secs(60);
-/// How often a node is asked whether they are there.
+/// How often a node is polled for the tables.
 const POLL: Duration = Duration::from_millis(50);
-/// The file that says that they were made: who drops them does not get them back.
+/// The file that records that the tables were created, so that dropped tables are not re-created.
 pub(super) const MARKER: &str = "sample.done";
 
-/// What the file says while they are there.
+/// The contents of the file while the tables exist.
 const MADE: &[u8] = b"The tables users and orders were made.\n";
-/// What it says when they are not wanted.
+/// The contents of the file when the tables are not wanted.
 const GONE: &[u8] = b"There are no sample tables.\n";
 
 /// The arguments of `drop-sample`.
@@ -72,7 +72,7 @@ async fn remove(cluster: &Cluster, with_rows: bool) -> Result<()> {
         .context("could not drop the sample tables")
 }
 
-/// Whether they are still to be made.
+/// Whether the tables still have to be created.
 pub(super) fn is_due(cluster: &Cluster) -> bool {
     !cluster.data.join(MARKER).exists()
 }
@@ -82,12 +82,12 @@ pub(super) fn is_there(cluster: &Cluster) -> bool {
     std::fs::read(cluster.data.join(MARKER)).is_ok_and(|told| told == MADE)
 }
 
-/// Makes no sample tables, if they are not there yet.
+/// Disables the sample tables, unless they already exist.
 pub(super) fn leave_out(cluster: &Cluster) -> Result<()> {
     if is_due(cluster) { write_atomic(&cluster.data.join(MARKER), GONE, 0o644) } else { Ok(()) }
 }
 
-/// Makes the sample tables.
+/// Creates the sample tables.
 ///
 /// # Errors
 /// Node 1 refuses, or the tables do not reach every node in time.

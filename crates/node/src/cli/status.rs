@@ -16,7 +16,7 @@ use synapsedb_ops::supervisor;
 use super::output::{Options, Output};
 use super::{DEGRADED, FAILURE, hints, status_table};
 
-/// How the cluster is.
+/// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Verdict {
@@ -28,14 +28,16 @@ pub(super) enum Verdict {
     Down,
 }
 
-/// The whole answer.
+/// The complete report.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     pub(super) verdict: Verdict,
-    /// What is wrong, a sentence each.
+    /// The problems, one sentence each.
     pub(super) reasons: Vec<String>,
     /// Risks that do not affect the verdict.
     pub(super) warnings: Vec<String>,
+    /// Information that does not affect the verdict and is not a risk to the data.
+    pub(super) notes: Vec<String>,
     /// What the operator can do about the problems.
     pub(super) hints: Vec<String>,
     pub(super) data: String,
@@ -48,7 +50,7 @@ pub(super) struct Report {
     pub(super) failover: Option<TakeoverStatus>,
     pub(super) read_port: u16,
     pub(super) write_port: u16,
-    /// Of the split endpoint, if it is switched on.
+    /// The port of the split endpoint, if it is enabled.
     pub(super) split_port: Option<u16>,
     pub(super) nodes: Vec<NodeReport>,
     pub(super) links: Vec<LinkBody>,
@@ -65,7 +67,7 @@ pub(super) struct NodeReport {
     pub(super) labels: Labels,
     /// The agent's pid, if it runs.
     pub(super) agent_pid: Option<u32>,
-    /// Whether it answers HTTP.
+    /// Whether the agent responds to HTTP requests.
     pub(super) answers: bool,
     pub(super) ready: bool,
     /// Why it is not ready.
@@ -81,13 +83,13 @@ pub(super) struct NodeReport {
     /// Whether the node has not caught up with a running member.
     #[serde(skip)]
     pub(super) lags: bool,
-    /// What keeps rows from arriving, a sentence per origin.
+    /// What blocks replication, one sentence per origin.
     pub(super) stuck: Vec<String>,
-    /// What is wrong though it is ready.
+    /// The problems of a node that is nevertheless ready.
     pub(super) warnings: Vec<String>,
     /// Databases that are on this node only.
     pub(super) other_databases: Vec<String>,
-    /// The answers as they came.
+    /// The raw responses.
     pub(super) status: Option<Value>,
     pub(super) raft: Option<Value>,
     pub(super) members: Option<Value>,
@@ -108,7 +110,7 @@ pub(super) fn run(arguments: &Options) -> Result<ExitCode> {
 }
 
 /// Queries all nodes concurrently.
-fn collect(cluster: &Cluster) -> Report {
+pub(super) fn collect(cluster: &Cluster) -> Report {
     let nodes: Vec<NodeReport> = std::thread::scope(|scope| {
         let asked: Vec<_> =
             cluster.nodes.iter().map(|node| scope.spawn(|| query_node(cluster, node))).collect();
@@ -123,7 +125,7 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
     };
     let ready = get(node, node.ports.raft, "/ready");
     let answers = ready.is_ok();
-    // Without an answer to the first question the others would only cost time.
+    // If the first request gets no response, further requests would only cost time.
     let json = |port, path| if answers { json(port, path) } else { None };
     let status: Option<Value> = json(node.ports.raft, "/status");
     let raft: Option<Value> = json(node.ports.raft, "/raft/status");
@@ -173,12 +175,12 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
     }
 }
 
-/// What a component said in `/status`.
+/// A component's entry in `/status`.
 fn component<'s>(status: &'s Value, name: &str) -> Option<&'s Value> {
     status.get("components")?.get(name)?.get("status")
 }
 
-/// The ways of the other nodes' rows to a node.
+/// The replication streams from the other nodes to a node.
 fn lanes(status: &Value) -> Vec<Value> {
     let lanes = component(status, "replication").and_then(|status| status.get("lanes")?.as_array());
     lanes.cloned().unwrap_or_default()
@@ -207,7 +209,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         nodes.iter().filter_map(|node| node.raft.as_ref()).find_map(|raft| number(raft, key))
     };
     let (leader, term) = (first(&["leader", "leader_id"]), first(&["term"]));
-    // The highest epoch is the newest truth: a node that was cut off may tell an old primary.
+    // The highest epoch is authoritative: a node that was partitioned may report an old primary.
     let told = nodes.iter().filter_map(|node| node.raft.as_ref()).filter_map(|raft| {
         let state = raft.get("state").filter(|state| state.is_object()).unwrap_or(raft);
         Some((number(state, &["epoch"])?, number(state, &["primary"])))
@@ -248,6 +250,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
         verdict,
         reasons,
         warnings: nodes.iter().find_map(unshared_backups).into_iter().collect(),
+        notes: unoptimized_agents(&nodes).into_iter().collect(),
         hints: hints::collect(cluster, &nodes),
         data: cluster.data.display().to_string(),
         cluster_id: cluster.cluster_id.to_string(),
@@ -287,6 +290,18 @@ fn unshared_backups(node: &NodeReport) -> Option<String> {
     component(node.status.as_ref()?, "backup")?["unshared"].as_str().map(str::to_owned)
 }
 
+/// Names the agents that report an unoptimized build, which need not be the build of this command.
+fn unoptimized_agents(nodes: &[NodeReport]) -> Option<String> {
+    let is_unoptimized = |node: &&NodeReport| {
+        let build = node.status.as_ref().and_then(|status| component(status, "build"));
+        build.is_some_and(|build| build["optimized"] == false)
+    };
+    let ids: Vec<_> = nodes.iter().filter(is_unoptimized).map(|node| node.id.to_string()).collect();
+    (!ids.is_empty()).then(|| {
+        format!("unoptimized build, not for benchmarks or production (agents: {})", ids.join(", "))
+    })
+}
+
 fn verification(nodes: &[NodeReport]) -> Option<Value> {
     let all = nodes
         .iter()
@@ -323,7 +338,7 @@ fn accepts_writes(cluster: &Cluster, reports: &[NodeReport], primary: u64) -> bo
     }
 }
 
-/// The worst that another node's gossip says of a node.
+/// The worst state that another node's gossip reports for a node.
 fn seen_by_others(nodes: &[NodeReport], id: u16) -> Option<String> {
     let rank =
         |state: &str| ["alive", "left", "suspect", "down"].iter().position(|known| *known == state);
@@ -332,7 +347,7 @@ fn seen_by_others(nodes: &[NodeReport], id: u16) -> Option<String> {
     states.max_by_key(|state| rank(state))
 }
 
-/// The state of a member in an answer of `/gossip/members`: a list of members, or an object by number.
+/// The state of a member in a response of `/gossip/members`: a list of members, or an object keyed by number.
 fn member_state(members: &Value, id: u16) -> Option<String> {
     let members = members.get("members").unwrap_or(members);
     let member = match members {

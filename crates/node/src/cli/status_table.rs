@@ -48,6 +48,7 @@ pub(super) fn render(report: &Report) -> String {
         ));
     }
     lines.extend(report.warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.extend(report.notes.iter().map(|note| format!("note: {note}")));
     lines.extend(report.hints.iter().take(REASONS_MAX).map(|hint| format!("next: {hint}")));
     lines.join("\n")
 }

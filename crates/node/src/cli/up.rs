@@ -10,6 +10,7 @@ use synapsedb_cluster::os::process::{Process, own_program};
 use synapsedb_cluster::postgres::{Binaries, Mode};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_cluster::runtime::wait::Timeout;
+use synapsedb_core::ids::NodeId;
 use synapsedb_ops::client::wait::ClusterWait;
 use synapsedb_ops::config::AgentConfig;
 use synapsedb_ops::layout::{self, Cluster, Node, ports};
@@ -19,13 +20,13 @@ use synapsedb_ops::supervisor::{self, ExitWatch};
 use super::progress::Progress;
 use super::{DataDir, FAILURE, endpoints, health, init, logs, sample};
 
-/// How often the nodes are asked.
+/// How often the nodes are polled.
 const POLL: Duration = Duration::from_millis(250);
-/// What `up` says, for people and for scripts, when every node has a row of every other one.
+/// What `up` prints, for users and for scripts, when every node has received a row from every other node.
 const SUCCESS: &str = "Cluster initialization successful!";
 /// How long a starting cluster may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
-/// How many lines of its log are shown of a node that failed.
+/// How many log lines are shown for a node that failed.
 const LOG_LINES: usize = 15;
 
 /// The arguments of `up`.
@@ -48,7 +49,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    // Before anything is made: without a server there is nothing to run.
+    // Checked before anything is created: without a server there is nothing to run.
     let known = layout::find(&arguments.options.data.path()?)?;
     if known.is_none_or(|known| !known.here().is_empty()) {
         Binaries::find(arguments.options.bin_dir.as_deref(), None)?;
@@ -69,6 +70,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     if cluster.here().is_empty() {
         report_moved_nodes(&cluster);
+        report_removed_nodes(&cluster);
         super::eprint_line(format_args!(
             "All nodes are on other hosts and must be started there; waiting for them."
         ));
@@ -114,6 +116,31 @@ fn report_moved_nodes(cluster: &Cluster) {
     }
 }
 
+/// Names the nodes that have run in this directory, but are no longer members.
+fn report_removed_nodes(cluster: &Cluster) {
+    let former =
+        (1..=NodeId::MAX).filter_map(NodeId::new).filter(|id| cluster.node(id.get()).is_err());
+    for id in former.filter(|id| cluster.node_dir(*id).join("raft").exists()) {
+        super::eprint_line(format_args!("warning: {}", removal_notice(cluster, id)));
+    }
+}
+
+/// Whether the supervisor has learned from other hosts that the node was removed while this host was down.
+fn is_removed_from_this_host(cluster: &Cluster, node: &Node) -> bool {
+    let is_unlisted = |current: Cluster| current.node(node.id.get()).is_err();
+    cluster.is_spread()
+        && cluster.here().contains(&node)
+        && layout::find(&cluster.data).ok().flatten().is_some_and(is_unlisted)
+}
+
+fn removal_notice(cluster: &Cluster, id: NodeId) -> String {
+    format!(
+        "node {id} has been removed from the cluster, and is not started. To add this host again, run `synapsedb \
+         down`, delete {}, and join with a new token",
+        cluster.node_dir(id).display()
+    )
+}
+
 /// Waits for a restored cluster, and starts it first if `must_start`.
 pub(super) fn again(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
     let process = must_start.then(|| detach(cluster)).transpose()?;
@@ -123,7 +150,7 @@ pub(super) fn again(cluster: &Cluster, must_start: bool) -> Result<ExitCode> {
 
 /// Runs the agents of a cluster in this process: what `up --detach` starts.
 pub(super) fn supervise(data: &DataDir) -> Result<ExitCode> {
-    // A session of its own: the terminal's end does not reach it. It fails when it has one already.
+    // A new session detaches this process from the terminal. The call fails if it already has its own.
     let _ = rustix::process::setsid();
     super::log_to_stderr("info");
     let cluster = data.cluster()?;
@@ -139,8 +166,8 @@ pub(super) fn supervise(data: &DataDir) -> Result<ExitCode> {
     })
 }
 
-/// Tells systemd, if that has started this, when the agents of this machine run, and when they are to end. Whether the
-/// cluster is ready may depend on other machines, for which no start waits.
+/// Notifies systemd, if it started this process, when this host's agents are running and when they are stopping. The
+/// cluster's readiness may depend on other hosts, so startup does not wait for it.
 async fn notify_systemd(cluster: Cluster, stop: Shutdown) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -169,7 +196,7 @@ fn foreground(cluster: &Cluster, timeout: Timeout) -> Result<ExitCode> {
         let (ours, until) = (cluster.clone(), stop.clone());
         let agents = tokio::spawn(async move {
             let done = supervisor::run(&ours, &own_program()?, until.clone()).await;
-            // When it could not start, nothing is left to wait for.
+            // If startup failed, nothing is left to wait for.
             until.cancel();
             done
         });
@@ -258,7 +285,7 @@ fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
 struct StartupFailure {
     /// What is wrong, in a sentence.
     reason: String,
-    /// The node of which this is known, if of one.
+    /// The affected node, if known.
     node: Option<u16>,
 }
 
@@ -266,7 +293,7 @@ fn wait_ready(cluster: &Cluster, timeout: Timeout, stop: &Shutdown) -> Result<()
     wait_with(cluster, timeout, stop, None)
 }
 
-/// Waits until every node says that it is ready, which it does when the probe row of every other node has arrived.
+/// Waits until every node reports that it is ready, which requires the probe row of every other node.
 fn wait_with(
     cluster: &Cluster,
     timeout: Timeout,
@@ -275,7 +302,7 @@ fn wait_with(
 ) -> Result<(), StartupFailure> {
     let mut wait = ClusterWait::new(cluster, timeout);
     let mut progress = Progress::start("Waiting for the agents");
-    // Those of other machines may be down: a machine that starts does not wait for them.
+    // Nodes on other hosts may be down: a starting host does not wait for them.
     let here = cluster.here();
     let nodes = if here.is_empty() { cluster.nodes.iter().collect() } else { here };
     let mut exits: Vec<_> = nodes.iter().map(|node| ExitWatch::new(cluster, node)).collect();
@@ -288,11 +315,18 @@ fn wait_with(
                     let reason = format!("the agent of node {} keeps exiting", node.id);
                     return Err(StartupFailure { reason, node: Some(node.id.get()) });
                 }
+                if is_removed_from_this_host(cluster, node) {
+                    progress.clear();
+                    return Err(StartupFailure {
+                        reason: removal_notice(cluster, node.id),
+                        node: None,
+                    });
+                }
                 waiting.get_or_insert((node.id.get(), why));
             }
         }
         let Some((node, why)) = waiting else {
-            // Only an attached server lets its agent in from here.
+            // Only an attached server accepts its agent's login from this host.
             let is_elsewhere = cluster
                 .nodes
                 .iter()
@@ -330,7 +364,7 @@ fn wait_with(
     }
 }
 
-/// Prints the end of `up`.
+/// Prints the final output of `up`.
 fn report(cluster: &Cluster, ended: Result<(), StartupFailure>, headline: &str) -> ExitCode {
     let Err(failed) = ended else {
         super::print_line(format_args!("{headline}\n{}", endpoints::list(cluster)));
@@ -361,4 +395,22 @@ fn report(cluster: &Cluster, ended: Result<(), StartupFailure>, headline: &str) 
         ));
     }
     ExitCode::from(FAILURE)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args as _;
+
+    #[test]
+    fn start_script_accepts_every_option() {
+        let script = include_str!("../../../../start.sh");
+        let line =
+            script.lines().find(|line| line.starts_with("readonly UP_OPTIONS=")).expect("the list");
+        let command = super::Arguments::augment_args(clap::Command::new("up"));
+        for argument in command.get_arguments() {
+            let option = format!(" --{}", argument.get_long().expect("a long option"));
+            let is_listed = argument.get_action().takes_values() && option != " --data";
+            assert!(if is_listed { line } else { script }.contains(&option), "{option} is missing");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use super::output::{self, Format, Output, field, items};
 use super::progress::Progress;
 use super::{DIFFERENT, DatabaseSelection, FAILURE, api};
 
-/// How often is asked how far it is.
+/// How often the progress is polled.
 const POLL: Duration = Duration::from_millis(200);
 /// How many differing rows of a table are shown.
 const SHOWN_MAX: usize = 20;
@@ -83,7 +83,7 @@ fn compare(
     })
 }
 
-/// Shows how far it is until it is over; Ctrl-C cancels it.
+/// Shows the progress until the comparison ends; Ctrl-C cancels it.
 async fn follow(node: &Node, path: &str, nodes: usize) -> Result<Value> {
     let mut progress = Progress::start(&format!("Comparing {nodes} nodes"));
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());

@@ -35,20 +35,22 @@ async fn join_after_mistakes(hosts: &HostCluster) -> String {
     let error = hosts.try_run(1, &["node", "token", "--host", "localhost"]).await.unwrap_err();
     assert!(error.contains("loopback"), "{error}");
     let (file, host) = (hosts.shared().join("third.token").display().to_string(), address(3));
-    let attempt = async |token_option: Option<&str>, join_option: Option<&str>| {
+    let attempt = async |token_option: Option<&str>| {
         let mut token = vec!["node", "token", "--host", host.as_str()];
         token.extend(token_option);
         std::fs::write(&file, hosts.run(1, &token).await).unwrap();
-        let mut join = vec!["node", "join", "--token", file.as_str()];
-        join.extend(join_option);
-        hosts.try_run(3, &join).await
+        hosts.try_run(3, &["node", "join", "--token", &file]).await
     };
     hosts.set_address(3, 8).unwrap();
-    let error = attempt(Some("--signing-request"), None).await.unwrap_err();
+    let error = attempt(Some("--signing-request")).await.unwrap_err();
     assert!(error.contains("is not an address of this host"), "{error}");
     hosts.set_address(3, 3).unwrap();
-    attempt(None, Some("--no-start")).await.unwrap();
-    attempt(None, None).await.unwrap();
+    // A member moves after the token was created.
+    std::fs::write(&file, hosts.run(1, &["node", "token", "--host", &host]).await).unwrap();
+    hosts.set_address(2, 7).unwrap();
+    hosts.run(2, &["node", "set-address", &format!("2={}", address(7))]).await;
+    hosts.run(3, &["node", "join", "--token", &file, "--no-start"]).await;
+    attempt(None).await.unwrap();
     hosts.wait_healthy(1).await;
     file
 }
@@ -58,12 +60,15 @@ async fn nodes_move_individually_all_together_and_through_dns() {
     let Some(hosts) = crate::hosts(3) else { return };
     hosts.create(2).await;
     let token = join_after_mistakes(&hosts).await;
+    let layout = hosts.data(2).join("cluster.json");
+    let without_node_3 = std::fs::read_to_string(&layout).unwrap();
+    assert!(!without_node_3.contains(&address(3)));
     write(&hosts, 1, "create table if not exists t (id int primary key)").await;
 
     let moved = format!("3={}", address(9));
     for (argument, expected) in [
         (moved.as_str(), "once that host has the address"),
-        (format!("3={}", address(2)).as_str(), "two nodes would have"),
+        (format!("3={}", address(1)).as_str(), "two nodes would have"),
         ("3=127.0.0.1", "loopback"),
         ("7=db7.test", "node 7 does not exist"),
         ("3", "expected a node ID"),
@@ -75,6 +80,8 @@ async fn nodes_move_individually_all_together_and_through_dns() {
     // One node has already moved.
     hosts.set_address(3, 9).unwrap();
     hosts.run(3, &["node", "set-address", &moved, "--timeout", "120"]).await;
+    // No command has run on the other hosts since, so their cluster.json has the previous address.
+    hosts.run(3, &["update", "run", "--node", "3"]).await;
     // Provisioning tools repeat the join, whose token has the previous address.
     hosts.run(3, &["node", "join", "--token", &token]).await;
     assert!(hosts.run(1, &["node", "ls"]).await.contains(&address(9)));
@@ -82,6 +89,7 @@ async fn nodes_move_individually_all_together_and_through_dns() {
 
     // No registered address is valid, so there is no majority that could change one.
     renumber(&hosts, 10);
+    std::fs::write(&layout, without_node_3).unwrap();
     for host in ALL {
         hosts.run(host, &["node", "set-address", "1=db1.test", "2=db2.test", "3=db3.test"]).await;
     }

@@ -1,4 +1,4 @@
-//! An agent beside a server that somebody else runs: what the server lacks is named, and what fits is used.
+//! An agent attached to an externally managed server: missing prerequisites are reported, and a suitable server works.
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::postgres::{Postgres, as_user, programs};
@@ -27,7 +27,7 @@ pub(crate) fn attached(server: &Server, password: &str) -> Cluster {
     node.configure("postgres.mode", "attached");
     node.configure("postgres.url", url);
     node.configure("postgres.password_file", "");
-    // The members are told where the server really is.
+    // The members get the server's actual address.
     let file = node.folder().join("agent.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     let (planned, real) = (node.server().port, server.port);
@@ -53,14 +53,14 @@ async fn complains(cluster: &Cluster, words: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_without_logical_wal_is_named() {
+async fn a_server_without_logical_wal_is_rejected_and_the_settings_are_reported() {
     let server = server("wal_level = replica\ntrack_commit_timestamp = off\nfsync = off").await;
     let cluster = attached(server.server(), "secret");
     complains(&cluster, &["wal_level", "replica", "logical", "track_commit_timestamp"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_password_is_named_and_not_shown() {
+async fn a_wrong_password_is_reported_but_not_logged() {
     let server = server(GOOD).await;
     let cluster = attached(server.server(), "not-the-password");
     complains(&cluster, &["password", "postgres"]).await;
@@ -105,8 +105,18 @@ async fn join_copy_of_archiving_node(cluster: &mut synapsedb_dev::Cluster) {
     let subscribe = "create subscription feed connection 'host=/nonexistent' publication p with (connect = false)";
     source.agent_server().sql(subscribe).await;
     source.agent_server().sql("alter subscription feed enable").await;
+    for name in ["max_worker_processes", "max_logical_replication_workers"] {
+        source.agent_server().sql(&format!("alter system set {name} = 9")).await;
+    }
     cluster.join(Some(2));
     cluster.wait_ready().await;
+    // The private server on the copy must not run the subscription, whatever ALTER SYSTEM has set.
+    let log = std::fs::read_to_string(cluster.node(3).folder().join("task.log")).unwrap();
+    assert!(
+        log.contains("database system is ready") && !log.contains("logical replication"),
+        "{log}"
+    );
+    assert_eq!(cluster.node(3).value("show max_worker_processes").await, "9");
     let inherited = "select count(*) from pg_file_settings where name like 'archive%'";
     assert_eq!(cluster.node(3).agent_server().value(inherited).await, "0");
     assert_eq!(cluster.node(3).value("show work_mem").await, "7MB");
@@ -170,7 +180,7 @@ async fn a_server_with_another_superuser_and_a_latin1_file_is_copied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_fits_is_used() {
+async fn a_correctly_configured_server_is_attached() {
     let server = server(GOOD).await;
     let cluster = attached(server.server(), "secret");
     let node = cluster.node(1);

@@ -1,4 +1,4 @@
-//! Backups are complete, notice damage, and bring all nodes back to the moment that was asked for.
+//! Backups are complete, detect corruption, and restore all nodes to the requested point in time.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,6 +10,7 @@ use synapsedb_dev::disk::SmallDisk;
 use synapsedb_dev::s3::{self, S3};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
+use crate::cli::{Place, succeeded};
 use crate::repl::run;
 use crate::{NOTICED, cluster, skip};
 
@@ -18,14 +19,14 @@ mod bucket;
 mod copied_store;
 mod pending_transactions;
 
-/// Runs a command that must succeed; answers what it prints.
+/// Runs a command that must succeed, and returns its output.
 pub(crate) fn done(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
     let (code, text, error) = run(cluster, words, arguments);
     assert_eq!(code, 0, "{words:?}: {text}{error}");
     text
 }
 
-/// Runs a command that must fail; answers what it says.
+/// Runs a command that must fail, and returns its error message.
 pub(crate) fn refused(cluster: &Cluster, words: &[&str], arguments: &[&str]) -> String {
     let (code, text, error) = run(cluster, words, arguments);
     assert_eq!(code, 1, "{words:?}: {text}{error}");
@@ -40,7 +41,7 @@ pub(crate) fn names(cluster: &Cluster) -> Vec<String> {
     all.map(|backup| backup["id"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Returns the stopped cluster to `what`, and starts it.
+/// Restores the stopped cluster to `what`, and starts it.
 pub(crate) async fn restore(cluster: &Cluster, what: &str) {
     cluster.stop();
     done(cluster, &["restore"], &[what, "--yes"]);
@@ -48,7 +49,7 @@ pub(crate) async fn restore(cluster: &Cluster, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
+async fn a_cluster_is_restored_to_a_backup_and_to_a_point_in_time() {
     let cluster = cluster(3).await;
     let first = cluster.node(1);
     first
@@ -64,7 +65,7 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     let backup = names(&cluster).remove(0);
     assert!(done(&cluster, &["backup", "verify"], &[]).contains("is intact"));
 
-    // What each node writes after the backup is there up to the moment, and nothing of later.
+    // Each node's writes after the backup are restored up to the recovery target, and no later ones.
     for node in cluster.nodes() {
         let sql = format!("insert into kept (v) values ('node {}')", node.number());
         node.sql(&format!("{sql}; select lo_from_bytea(0, 'object')")).await;
@@ -82,17 +83,20 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     cluster.node(3).sql("select lo_from_bytea(0, 'object')").await;
     cluster.all_show("select lo_get(oid) = 'object' from pg_largeobject_metadata", &["t"; 4]).await;
 
-    // It is a cluster as before: all nodes write, no number is given twice, policies and rights are there.
+    // The cluster works as before: all nodes write, no sequence value repeats, policies and privileges exist.
     for node in cluster.nodes() {
         node.sql("insert into kept (v) select 'new' from generate_series(1, 10)").await;
     }
     cluster.all_show("select count(*) from kept where v = 'new'", &["30"]).await;
+    // Nodes 1 and 3 can have used the second round of blocks before node 2 received their reservations.
+    let skipped = "select count(*) >= 20 from kept where v = 'new' and id > 2 * 16 * 65536";
+    cluster.all_show(skipped, &["t"]).await;
     let policy = "select policy from synapsedb.policies() where relation = to_regclass('kept')";
     cluster.all_show(policy, &["merge_columns"]).await;
     cluster.all_show("select has_table_privilege('reader', 'kept', 'select')", &["t"]).await;
     cluster.assert_equal_rows().await;
 
-    // A moment with a name: whatever any node had committed when it was made.
+    // A named restore point includes everything that any node had committed when it was created.
     done(&cluster, &["backup", "now"], &[]);
     cluster.node(3).sql("insert into kept (v) values ('just before')").await;
     done(&cluster, &["backup", "point"], &["before-mistake"]);
@@ -104,24 +108,28 @@ async fn a_cluster_returns_to_a_backup_and_to_a_moment() {
     restore(&cluster, "before-mistake").await;
     cluster.all_show("select count(*) from kept where v = 'just before'", &["1"]).await;
 
-    // A life that was restored has its own archive: the older backup is as good as before.
+    // A restored incarnation has its own archive, so the older backup remains usable.
     restore(&cluster, &backup).await;
     cluster.all_show("select count(*), max(v) from kept", &["100|old"]).await;
-    // One that was interrupted while the nodes got their data is done again, and no agent runs before.
+    an_interrupted_restore_is_repeated(&cluster, &backup).await;
+}
+
+/// No agent starts after a restore that was interrupted while the nodes received their data.
+async fn an_interrupted_restore_is_repeated(cluster: &Cluster, backup: &str) {
     cluster.stop();
-    std::fs::write(cluster.data().join("restore.unfinished"), &backup).unwrap();
+    std::fs::write(cluster.data().join("restore.unfinished"), backup).unwrap();
     std::fs::remove_dir_all(cluster.node(3).pgdata()).unwrap();
-    let error = refused(&cluster, &["up"], &["--detach"]);
+    let error = refused(cluster, &["up"], &["--detach"]);
     assert!(error.contains(&format!("synapsedb restore {backup}")), "{error}");
-    restore(&cluster, &backup).await;
+    restore(cluster, backup).await;
     cluster.node(2).sql("insert into kept (v) values ('again')").await;
     cluster.all_show("select count(*) from kept", &["101"]).await;
     cluster.assert_equal_rows().await;
 }
 
-/// The WAL of the copied node has what others commit only once it is applied.
+/// The WAL of the copied node contains the other nodes' commits only once it has applied them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
+async fn a_restore_includes_transactions_that_the_archiving_node_had_not_applied() {
     let cluster = cluster(3).await;
     let first = cluster.node(1);
     first
@@ -155,7 +163,7 @@ async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
     let all = async || cluster.node(2).shows(text, &["1one! 2two! 3after"]).await;
     eventually("node 2 has all rows", NOTICED, all).await;
     assert_eq!(first.rows(text).await, ["1one"]);
-    // The archive has the present moment, and all that was received by then.
+    // The archive reaches the present time, and includes everything that was received by then.
     done(&cluster, &["restore"], &["latest", "--plan"]);
     drop(session);
 
@@ -173,7 +181,7 @@ async fn a_restore_has_what_was_not_applied_yet_where_it_was_archived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
+async fn a_backup_passes_postgresql_verification_and_corruption_is_detected() {
     let cluster = cluster(2).await;
     cluster
         .node(1)
@@ -183,7 +191,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     done(&cluster, &["backup", "now"], &[]);
     let backup = names(&cluster).remove(0);
 
-    // PostgreSQL's own program finds nothing wrong with what is extracted.
+    // PostgreSQL's own tool finds no errors in the extracted backup.
     let dir = cluster.data().join("extracted");
     done(&cluster, &["backup", "extract"], &[&backup, dir.to_str().unwrap()]);
     let programs = synapsedb_cluster::postgres::Binaries::find(None, None).unwrap();
@@ -226,7 +234,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
     let error = refused(&cluster, &["restore"], &[&backup, "--yes"]);
     assert!(error.contains("not a backup or restore point"), "{error}");
 
-    // A node gets new data from there.
+    // A node is reseeded from the store.
     done(&cluster, &["backup", "now"], &["--node", "1"]);
     cluster.node(1).sql("insert into copied values (8)").await;
     let store = cluster.data().join("backups");
@@ -242,7 +250,7 @@ async fn a_backup_is_what_postgresql_expects_and_damage_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
+async fn a_restore_test_compares_rows_during_writes_and_protects_its_backup_from_expiry() {
     let cluster = cluster(1).await;
     let node = cluster.node(1);
     node.sql(
@@ -269,7 +277,7 @@ async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
     );
     assert!(node.metric("synapsedb_backup_drill_rows", "").await > 2.0);
 
-    // A change of which the WAL knows nothing.
+    // A change that bypasses the WAL.
     let admin = node.agent_server();
     let file = node.pgdata().join(admin.value("select pg_relation_filepath('public.quiet')").await);
     node.stop();
@@ -298,7 +306,7 @@ async fn a_drill_compares_rows_while_they_are_written_and_keeps_its_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wal_that_waits_for_the_store_is_given_up_before_the_disk_is_full() {
+async fn unarchived_wal_is_discarded_before_the_disk_is_full() {
     let cluster = cluster(1).await;
     let node = cluster.node(1);
     done(&cluster, &["backup", "now"], &[]);
@@ -326,7 +334,7 @@ async fn wal_that_waits_for_the_store_is_given_up_before_the_disk_is_full() {
     )
     .await;
     assert_eq!(node.value(kept).await, "0");
-    // What is mounted cannot be removed with the rest of the node.
+    // A mount point cannot be removed with the rest of the node.
     drop(disk);
     drop(cluster);
 }
@@ -341,12 +349,12 @@ fn cluster_id(cluster: &Cluster) -> String {
     layout["cluster_id"].as_str().unwrap().to_owned()
 }
 
-/// The store takes nothing for a while: the backup fails and says why, and leaves nothing that looks like one.
+/// While the store rejects writes, the backup fails with the reason and leaves nothing that looks like a backup.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_without_a_store_is_none() {
+async fn a_backup_fails_while_the_store_is_unavailable() {
     let cluster = cluster(2).await;
     done(&cluster, &["backup", "now"], &["--node", "1"]);
-    // An agent that starts without it goes on where it was: its server has kept the WAL.
+    // An agent that starts without the store resumes where it stopped, because its server has kept the WAL.
     let store = cluster.data().join("backups").join(cluster_id(&cluster));
     let away = store.with_extension("away");
     let node = cluster.node(1);
@@ -372,7 +380,7 @@ async fn a_backup_without_a_store_is_none() {
 
     let (base, aside) = (store.join("base"), store.join("aside"));
     std::fs::rename(&base, &aside).unwrap();
-    // Where a directory is needed, there is a file.
+    // A file occupies the path at which a directory is needed.
     std::fs::write(&base, "").unwrap();
     let error = refused(&cluster, &["backup", "now"], &["--node", "1"]);
     assert!(error.contains(" failed: "), "{error}");
@@ -389,7 +397,7 @@ async fn a_backup_without_a_store_is_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_is_interrupted_leaves_nothing() {
+async fn an_interrupted_backup_leaves_nothing_behind() {
     let cluster = cluster(2).await;
     let node = cluster.node(1);
     cluster.stop();
@@ -408,7 +416,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
         if base.exists() { Ok(()) } else { Err("nothing is".to_owned()) }
     })
     .await;
-    // Whoever has begun it can give it up; and it does not outlive its server.
+    // A backup can be cancelled by its initiator, and it does not outlive its server.
     let running = node.http(HttpPort::Backup, "/backup/status").await["running"]["id"].clone();
     assert_eq!(post(node, "/backup/cancel").await["id"], running);
     not_running(node).await;
@@ -442,7 +450,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     assert!(
         done(&cluster, &["backup", "dump"], &["latest", "--table", "sealed"]).contains("secret")
     );
-    // Nobody reads it with another key.
+    // The backup cannot be read with another key.
     std::fs::write(&key, "f".repeat(64)).unwrap();
     let error = refused(&cluster, &["backup", "verify"], &[]);
     assert!(error.contains("with a key that is not in the key file"), "{error}");
@@ -450,7 +458,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
 
 /// From PostgreSQL 17 on.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_what_has_changed_is_copied() {
+async fn incremental_backups_copy_only_changed_data() {
     let started = crate::cluster_on_18(2, |node| node.configure("backup.whole_every", 3));
     let Some(cluster) = started.await else { return };
     let node = cluster.node(1);
@@ -470,7 +478,7 @@ async fn only_what_has_changed_is_copied() {
     let stored = |at: usize| all[at]["stored_bytes"].as_u64().unwrap();
     assert!(stored(1) * 2 < stored(0), "{} and {}", stored(1), stored(0));
     done(&cluster, &["backup", "verify"], &[id(1).unwrap()]);
-    // Those that it needs stay with it.
+    // The backups that it depends on are retained with it.
     done(&cluster, &["backup", "expire"], &["--keep", "2", "--yes"]);
     assert_eq!(names(&cluster).len(), 4);
     node.sql("truncate changing").await;
@@ -508,9 +516,9 @@ async fn not_running(node: &Node) {
     .await;
 }
 
-/// A disk that is too small for the new data beside the old leaves all as it was.
+/// If the disk is too small for both the new and the old data, nothing is changed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_without_room_changes_nothing() {
+async fn a_restore_without_enough_disk_space_changes_nothing() {
     let cluster = cluster(2).await;
     cluster.node(1).sql("create table roomy (id int primary key)").await;
     cluster.all_show("select count(*) from roomy", &["0"]).await;
@@ -535,7 +543,7 @@ async fn a_restore_without_room_changes_nothing() {
     cluster.all_show("select count(*) from roomy", &["1"]).await;
     restore(&cluster, &backup).await;
     cluster.all_show("select count(*) from roomy", &["0"]).await;
-    // What is mounted cannot be removed with the rest of the node.
+    // A mount point cannot be removed with the rest of the node.
     cluster.stop();
     drop(disk);
     drop(cluster);
@@ -543,7 +551,7 @@ async fn a_restore_without_room_changes_nothing() {
 
 /// With a store that is busy now and then, and gone for a while.
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_lie_in_a_bucket_of_moto() {
+async fn backups_are_stored_in_a_moto_bucket() {
     let Some(store) = s3::Moto::start("backups").await.unwrap() else {
         return skip("SYNAPSEDB_TEST_MOTO names no moto_server");
     };
@@ -577,7 +585,7 @@ fn lay_out_with_bucket(nodes: u16, endpoint: &str) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backups_lie_in_a_bucket() {
+async fn backups_are_stored_in_an_s3_bucket_and_restored() {
     let buckets = tempfile::tempdir().unwrap();
     let store = S3::start(buckets.path(), &["backups"]).await.unwrap();
     let cluster = with_bucket(2, &store.endpoint()).await;
@@ -598,7 +606,7 @@ async fn backups_lie_in_a_bucket() {
     cluster.all_show("select count(*) from stored", &["0"]).await;
     restore(&cluster, "both").await;
     cluster.all_show("select id from stored order by id", &["1", "2"]).await;
-    // Another key opens nothing, and that is said.
+    // Another key is denied access, and the error is reported.
     std::fs::write(cluster.data().join("s3.key"), "somebody\nelse").unwrap();
     let error = refused(&cluster, &["backup", "ls"], &[]);
     assert!(error.contains("s3://backups/of/ours"), "{error}");
@@ -617,4 +625,24 @@ async fn a_node_whose_wal_was_ahead_of_the_source_replicates_after_a_restore() {
     restore(&cluster, &names(&cluster).remove(0)).await;
     writer.sql("insert into ahead values (9)").await;
     cluster.all_show("select count(*) from ahead", &["9"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_joins_a_smaller_restored_cluster_takes_no_id_of_the_backup() {
+    let cluster = cluster(2).await;
+    cluster
+        .node(2)
+        .sql("create table t (id serial primary key); insert into t default values")
+        .await;
+    done(&cluster, &["backup", "now"], &["--node", "1"]);
+    cluster.stop();
+    let (place, store) = (Place::new(), cluster.data().join("backups").display().to_string());
+    let run = |arguments: &[&str]| {
+        succeeded(&crate::binary().run(&[arguments, &["--data", place.data()]].concat()))
+    };
+    let base = place.ports.get().to_string();
+    run(&["restore", "latest", "--from", &store, "--nodes", "1", "--port-base", &base]);
+    let output = run(&["node", "join"]);
+    assert!(output.contains("Node 3 is active"), "{output}");
+    run(&["verify"]);
 }

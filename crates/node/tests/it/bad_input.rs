@@ -1,6 +1,6 @@
-//! What should never come: garbage from a peer, lost slots and WAL, types and tables that differ, functions that throw
-//! or never return, a full disk. The stream stops at a defined point or sets aside what it cannot apply, says why,
-//! loses nothing, and goes on when the cause is mended.
+//! Invalid input: garbage from a peer, lost slots and WAL, types and tables that differ, functions that fail or never
+//! return, a full disk. The stream stops at a defined point or quarantines what it cannot apply, reports why, loses
+//! nothing, and resumes when the cause is repaired.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,13 +20,13 @@ pub(crate) mod late;
 mod lost_wal;
 
 static CLUSTER: Shared = Shared::new();
-/// One test at a time: each blocks a lane or stops a node for a moment.
+/// One test at a time: each briefly blocks a stream or stops a node.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 /// How long a row may take on the shared cluster. A stall of that length would quarantine a healthy row.
 const ROW_TIMEOUT_MS: i64 = 3_000;
 
-/// The cluster of the tests that mend what they break.
+/// The cluster of the tests that repair what they break.
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {
     let turn = TURN.lock().await;
     let cluster = CLUSTER
@@ -46,7 +46,7 @@ pub(crate) async fn only_here(node: &Node, sql: &str) {
     node.agent_server().sql(&format!("set session_replication_role = replica; {sql}")).await;
 }
 
-/// What a node says of the lane of an origin.
+/// A node's status of the stream of an origin.
 async fn lane(node: &Node, origin: u16) -> Result<Value, String> {
     let (_, text) = node
         .try_http(HttpPort::Raft, "/replication/status")
@@ -57,7 +57,7 @@ async fn lane(node: &Node, origin: u16) -> Result<Value, String> {
     lanes.into_iter().find(|lane| lane["origin"] == origin).ok_or(format!("no lane: {body}"))
 }
 
-/// Waits until a node says that an origin's transactions are blocked, for a reason that holds these words.
+/// Waits until a node reports that an origin's transactions are blocked, for a reason that contains these words.
 async fn blocked(node: &Node, origin: u16, words: &str) {
     eventually(&format!("it is blocked since {words:?}"), NOTICED, async || {
         let lane = lane(node, origin).await?;
@@ -68,9 +68,9 @@ async fn blocked(node: &Node, origin: u16, words: &str) {
     assert!(node.log().contains(words), "the log does not say {words:?}:\n{}", node.log_tail());
 }
 
-/// The lane of another origin flows, up to what has seen the transaction that is blocked: that waits for it.
+/// The stream of another origin continues up to the first transaction that depends on the blocked transaction.
 async fn goes_on_up_to_it(node: &Node, origin: u16) {
-    // A lane that begins again is starting for a moment.
+    // A stream that restarts is briefly in the starting state.
     eventually(&format!("the lane of node {origin} goes on"), NOTICED, async || {
         let lane = lane(node, origin).await?;
         let goes = matches!(lane["state"].as_str(), Some("flowing" | "waiting"));
@@ -79,7 +79,7 @@ async fn goes_on_up_to_it(node: &Node, origin: u16) {
     .await;
 }
 
-/// What is in quarantine of a table on a node, oldest first: kind and SQLSTATE.
+/// The quarantined changes of a table on a node, oldest first: kind and SQLSTATE.
 async fn quarantined(node: &Node, expected: &[&str]) {
     let kept = "select kind, coalesce(sqlstate, '') from synapsedb.quarantine order by id";
     eventually(&format!("node {} sets aside {expected:?}", node.number()), NOTICED, async || {
@@ -88,7 +88,7 @@ async fn quarantined(node: &Node, expected: &[&str]) {
     .await;
 }
 
-/// Tries everything again that a node has in quarantine, oldest first.
+/// Retries all quarantined changes of a node, oldest first.
 pub(crate) async fn retry_all(cluster: &Cluster, node: &Node) {
     for id in node.rows("select id from synapsedb.quarantine order by id").await {
         let id = format!("{}/{id}", node.number());
@@ -98,7 +98,7 @@ pub(crate) async fn retry_all(cluster: &Cluster, node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_that_throws_or_never_returns_sets_its_row_aside() {
+async fn a_row_is_quarantined_if_a_trigger_fails_or_never_returns() {
     let (cluster, _turn) = cluster().await;
     let [one, two] = [1, 2].map(|number| cluster.node(number));
     one.sql(
@@ -115,7 +115,7 @@ async fn a_function_that_throws_or_never_returns_sets_its_row_aside() {
     only_here(two, "alter table hooked enable always trigger hook").await;
     only_here(one, "alter table hooked disable trigger hook").await;
     let session = one.session().await;
-    // Enough of one shape that runs are applied by procedures, with what cannot be applied in their middle.
+    // Enough transactions of one shape that procedures apply the runs, with failing rows in the middle.
     for n in 0..150 {
         let v = match n {
             20 | 90 => "throws",
@@ -142,7 +142,7 @@ async fn a_function_that_throws_or_never_returns_sets_its_row_aside() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_that_throws_or_never_returns_sets_its_row_aside() {
+async fn a_row_is_quarantined_if_a_conflict_function_fails_or_never_returns() {
     let (cluster, _turn) = cluster().await;
     cluster
         .node(1)
@@ -196,7 +196,7 @@ async fn a_policy_that_throws_or_never_returns_sets_its_row_aside() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_type_that_is_missing_on_one_node_sets_aside_what_needs_it() {
+async fn changes_that_need_a_missing_type_are_quarantined() {
     let (cluster, _turn) = cluster().await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql("create type shade as enum ('red', 'green'); create table shaded (id int primary key, s shade)")
@@ -265,7 +265,7 @@ async fn a_full_disk_in_the_middle_of_an_apply_loses_nothing() {
     one.sql("insert into packed select n, repeat('x', 8000) from generate_series(1, 1000) n").await;
     one.sql("insert into packed values (1001, 'after')").await;
     blocked(two, 1, "No space left on device").await;
-    // What has not seen it goes on, and nothing was set aside.
+    // Transactions that do not depend on it are applied, and nothing was quarantined.
     goes_on_up_to_it(two, 3).await;
     assert_eq!(
         two.value("select count(*) from packed").await,
@@ -299,7 +299,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql("create table halved (id int primary key, v text)").await;
     cluster.all_show("select count(*) from halved", &["0"]).await;
-    // Node 3 is away, so that everybody keeps the rows; node 2 has them all and has applied none of them.
+    // Node 3 is down, so all nodes retain the rows; node 2 has received all of them and has applied none.
     three.stop();
     let lock = two.session().await;
     lock.rows("begin; lock table halved").await.unwrap();
@@ -338,7 +338,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
     })
     .await;
 
-    // Its own spool is what nobody else may have: it is refused, and works when it is put back.
+    // No other node may have a node's own spool: startup is refused, and succeeds once the spool is restored.
     one.stop();
     let file = segment(one, 1);
     let whole = cut_in_half(&file);
@@ -354,7 +354,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_spooled_message_that_cannot_be_read_blocks_its_lane_only() {
+async fn an_unreadable_spooled_message_blocks_only_its_own_stream() {
     let (cluster, _turn) = cluster().await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql("create table unreadable (id int primary key)").await;
@@ -387,7 +387,7 @@ async fn a_spooled_message_that_cannot_be_read_blocks_its_lane_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schema_that_differs_sets_aside_and_goes_on() {
+async fn a_schema_difference_quarantines_rows_and_replication_continues() {
     let (cluster, _turn) = cluster().await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql("create table drifted (id int primary key, a text, b text)").await;
@@ -415,7 +415,7 @@ async fn a_schema_that_differs_sets_aside_and_goes_on() {
     cluster.all_show("select to_regclass('drifted') is null", &["t"]).await;
 }
 
-/// Waits until a node is not ready for a reason that holds these words.
+/// Waits until a node is not ready for a reason that contains these words.
 async fn not_ready(node: &Node, words: &str) {
     let begun = Instant::now();
     eventually(&format!("it is not ready: {words}"), NOTICED, async || match node.ready().await {

@@ -1,5 +1,5 @@
-//! No reader on any node sees an effect before its cause, whatever befalls the nodes, and all nodes end with the rows
-//! that must have won; and the observers do find effects without causes where there are some.
+//! Despite faults, no reader on any node sees an effect before its cause, and all nodes end with the rows that must
+//! win. The observers do detect causality violations where these exist.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn no_effect_is_seen_before_its_cause_on_hot_keys() {
         skip(&format!("clocks that differ: {reason}"));
     }
     cluster.start().await;
-    // With the shorter pause of the soak, agents of a development build need another minute for what is left behind.
+    // With the soak test's shorter pause, agents of a development build need another minute for the backlog.
     let workload = Workload { pause: Duration::from_millis(50), ..Workload::default() };
     match causality::run(&cluster, &workload, &faults).await {
         Ok(report) => eprintln!("{report:?}"),
@@ -38,7 +38,7 @@ async fn no_effect_is_seen_before_its_cause_on_hot_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_observers_find_effects_without_causes_on_pglogical() {
+async fn the_observers_detect_causality_violations_on_pglogical() {
     let report = causality::run_pglogical(Duration::from_secs(10), &Workload::default()).await;
     match report {
         Ok(report) => assert!(report.violations > 0 && report.faults > 5, "{report:?}"),
@@ -46,9 +46,9 @@ async fn the_observers_find_effects_without_causes_on_pglogical() {
     }
 }
 
-/// The WAL tells peers of a commit before its own node shows it: here for long, since it waits for a standby.
+/// Peers learn of a commit from the WAL before its node shows it. Here a wait for a standby prolongs that interval.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_yet_visible_at_home_has_no_effect_there() {
+async fn a_commit_is_visible_at_its_origin_before_any_transaction_that_depends_on_it() {
     let cluster = cluster(2).await;
     let tables =
         "create table cause (id int primary key); create table effect (id int primary key)";

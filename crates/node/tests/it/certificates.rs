@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType,
@@ -13,7 +14,10 @@ use synapsedb_cluster::tls::Certificate;
 use synapsedb_dev::machines::{HostCluster, PASSWORD, address};
 use synapsedb_dev::{Cluster, Node, eventually};
 
+use crate::failover::says;
 use crate::{NOTICED, binary};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_member_adds_hosts_after_the_first_host_is_lost() {
@@ -204,6 +208,138 @@ async fn a_company_ca_signs_joins_and_the_endpoints_have_their_own_certificate()
         })
         .await;
     }
+}
+
+/// Each host has its own `/dev/shm`.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_host_reports_its_own_files_and_the_ca_key_stays_out_of_raft_and_backups() {
+    let Some(hosts) = crate::hosts(3) else { return };
+    let key = KeyPair::generate().unwrap();
+    let mut endpoint = CertificateParams::new(vec!["db.example".to_owned()]).unwrap();
+    let lasting = endpoint.self_signed(&key).unwrap().pem();
+    endpoint.not_after = (SystemTime::now() + 5 * DAY).into();
+    write_on(&hosts, 1, "/dev/shm/db.crt", &endpoint.self_signed(&key).unwrap().pem());
+    write_on(&hosts, 1, "/dev/shm/db.key", &key.serialize_pem());
+    hosts.set_env(1, "SYNAPSEDB_ROUTER__TLS_CERT_FILE", "/dev/shm/db.crt");
+    hosts.set_env(1, "SYNAPSEDB_ROUTER__TLS_KEY_FILE", "/dev/shm/db.key");
+    hosts.set_env(1, "SYNAPSEDB_BACKUP__STORE", "/dev/shm/backups");
+    hosts.up(&[]).await;
+    hosts.join(2, 1, &[]).await;
+
+    // The operator renews the certificate on the first host only.
+    write_on(&hosts, 1, "/dev/shm/db.crt", &lasting);
+    let copy = hosts.data(2).join("node-2/secrets/router.tls_cert");
+    let warning = format!("the endpoint certificate {} has expired or expires", copy.display());
+    await_output(&hosts, "status", &format!("node 2: {warning}"), "node 1: the endpoint").await;
+    await_output(&hosts, "doctor", &warning, "/dev/shm/db.crt").await;
+    fs::write(&copy, &lasting).unwrap();
+
+    assert!(read(&hosts.data(2).join("node-2/agent.toml")).contains("/dev/shm/backups"));
+    hosts.run(1, &["backup", "now", "--node", "1"]).await;
+    let unshared = format!("the newest backup exists only on {} (node 1)", address(1));
+    await_output(&hosts, "status", &unshared, "the endpoint certificate").await;
+
+    // The source of a token need not be on the host that creates it.
+    fails(&hosts, 1, &["node", "token", "--host", "db9", "--source", "9"], "not an active").await;
+    let file = hosts.shared().join("token");
+    let token = hosts.run(1, &["node", "token", "--host", &address(3), "--source", "2"]).await;
+    fs::write(&file, token).unwrap();
+    hosts.run(3, &["node", "join", "--token", text(&file)]).await;
+    ca_keys_stay_in_their_directory(&hosts).await;
+}
+
+async fn ca_keys_stay_in_their_directory(hosts: &HostCluster) {
+    hosts.run(1, &["cert", "rotate"]).await;
+    hosts.run(1, &["backup", "now", "--node", "1"]).await;
+    let listed = hosts.run(1, &["backup", "ls", "-o", "json"]).await;
+    let listed: Value = serde_json::from_str(&listed).unwrap();
+    let ids = listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str());
+    let extracted = hosts.shared().join("extracted");
+    hosts.run(1, &["backup", "extract", ids.max().flatten().unwrap(), text(&extracted)]).await;
+    let contains = |path: &Path, line: &str| {
+        let mut grep = hosts.machines().command(1, Path::new("grep"));
+        grep.args(["-rqsF", "-e", line]).arg(path).status().unwrap().success()
+    };
+    let nodes = [1, 2, 3].map(|host| hosts.node_directory(host));
+    // The search finds what Raft does store: the certificate of the new CA.
+    let trusted = read(&nodes[0].join("tls/ca.crt"));
+    assert!(contains(&nodes[0].join("raft"), trusted.lines().nth_back(2).unwrap()));
+
+    let files = fs::read_dir(hosts.data(1).join("ca")).unwrap().map(|entry| entry.unwrap().path());
+    let keys = files.filter(|file| !file.ends_with("gossip.key")).map(|file| read(&file));
+    let keys: Vec<String> = keys.filter(|contents| contents.contains("PRIVATE KEY")).collect();
+    assert_eq!(keys.len(), 2);
+    let backups = [extracted, "/dev/shm/backups".into()];
+    for path in nodes.iter().chain(&backups) {
+        assert!(keys.iter().all(|key| !contains(path, key.lines().nth(2).unwrap())), "{path:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_warns_before_a_company_ca_and_its_node_certificate_expire() {
+    let cluster = binary().lay_out(1);
+    let (tls, soon) = (cluster.node(1).folder().join("tls"), SystemTime::now() + 5 * DAY);
+    let (mut ca, ca_key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, "company");
+    ca.not_after = soon.into();
+    fs::write(tls.join("ca.crt"), ca.self_signed(&ca_key).unwrap().pem()).unwrap();
+    let file = tls.join("node.crt");
+    let mut node = CertificateParams::new(Certificate::read(&file).unwrap().names()).unwrap();
+    node.not_after = soon.into();
+    let key = KeyPair::from_pem(&read(&tls.join("node.key"))).unwrap();
+    fs::write(&file, node.signed_by(&key, &Issuer::new(ca, ca_key)).unwrap().pem()).unwrap();
+    cluster.start().await;
+    says(&cluster, &["status"], "node 1: the CA has expired or expires within 14 days").await;
+    says(&cluster, &["status"], "node.crt expires in 4 days, and this host cannot renew it").await;
+
+    let (root, company) = external_ca("successor");
+    fs::write(tls.join("ca.crt"), root).unwrap();
+    reissue(&tls, &company, 2100);
+    says(&cluster, &["status"], "HEALTHY").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_warns_of_certificate_files_that_would_prevent_a_restart() {
+    let cluster = crate::cluster(1).await;
+    let file = cluster.node(1).folder().join("tls/node.key");
+    let key = read(&file);
+    fs::write(&file, KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    says(&cluster, &["status"], "node.key does not belong to the certificate").await;
+    fs::write(&file, key).unwrap();
+    says(&cluster, &["status"], "HEALTHY").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_warns_before_an_intermediate_ca_expires() {
+    let cluster = binary().lay_out(1);
+    let (tls, (root, company)) = (cluster.node(1).folder().join("tls"), external_ca("company"));
+    let (mut ca, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, "intermediate");
+    ca.not_after = (SystemTime::now() + 5 * DAY).into();
+    let intermediate = ca.signed_by(&key, &company).unwrap().pem();
+    let chain = reissue(&tls, &Issuer::new(ca, key), 2100) + &intermediate;
+    fs::write(tls.join("node.crt"), chain).unwrap();
+    fs::write(tls.join("ca.crt"), root).unwrap();
+    cluster.start().await;
+    says(&cluster, &["status"], "node 1: an intermediate certificate in").await;
+}
+
+/// Writes a file as a process of the host sees it.
+fn write_on(hosts: &HostCluster, host: u8, file: &str, contents: &str) {
+    let staged = hosts.shared().join("staged");
+    fs::write(&staged, contents).unwrap();
+    succeeds(hosts.machines().command(host, Path::new("cp")).arg(staged).arg(file)).unwrap();
+}
+
+/// Waits until the output of a command on host 1 contains `present` but not `absent`, whatever its exit status is.
+async fn await_output(hosts: &HostCluster, command: &str, present: &str, absent: &str) {
+    eventually(present, NOTICED, async || {
+        let (Ok(output) | Err(output)) = hosts.try_run(1, &[command]).await;
+        if output.contains(present) && !output.contains(absent) { Ok(()) } else { Err(output) }
+    })
+    .await;
 }
 
 /// The file appears only after the node has started.

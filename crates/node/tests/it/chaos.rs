@@ -8,7 +8,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use crate::{NOTICED, cluster, skip};
 
-/// Writers that leave the machine time for what befalls the nodes: faults find mistakes, not the number of rows.
+/// Writers that leave the machine time for the faults: the faults expose bugs, not the number of rows.
 fn steady() -> load::Config {
     load::Config { rate_per_s: Some(100.0), ..load::Config::default() }
 }
@@ -22,7 +22,7 @@ async fn survives(cluster: &Cluster, config: &chaos::Config) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_agents_and_servers_lose_nothing_and_double_nothing() {
+async fn killing_agents_and_servers_causes_no_lost_or_duplicate_rows() {
     let cluster = cluster(3).await;
     let config = chaos::Config {
         duration: Duration::from_secs(20),
@@ -34,7 +34,7 @@ async fn killed_agents_and_servers_lose_nothing_and_double_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_cut_off_catches_up() {
+async fn a_partitioned_node_catches_up() {
     let cluster = cluster(3).await;
     if let Err(reason) = cluster.node(2).can_be_cut_off() {
         return skip(&reason);
@@ -73,7 +73,7 @@ async fn paused_agents_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_was_stopped_starts_with_its_rows() {
+async fn a_stopped_cluster_restarts_with_its_rows() {
     let cluster = cluster(3).await;
     cluster.node(1).sql("create table kept (id serial primary key, v int)").await;
     cluster.all_show("select count(*) from kept", &["0"]).await;
@@ -88,7 +88,7 @@ async fn a_cluster_that_was_stopped_starts_with_its_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_may_be_killed_at_once() {
+async fn no_rows_are_lost_when_all_nodes_are_killed_simultaneously() {
     let cluster = cluster(3).await;
     let config = steady();
     load::prepare(&cluster, &config).await;

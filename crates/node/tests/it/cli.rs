@@ -1,4 +1,4 @@
-//! The command line: `up` makes and restarts a cluster, `status`, `down`, and what it says when it cannot.
+//! The command line: `up` creates and restarts a cluster, `status`, `down`, and their error messages.
 
 use std::net::TcpListener;
 use std::process::Output;
@@ -10,7 +10,7 @@ use synapsedb_dev::reaper::Reaper;
 use crate::binary;
 use crate::not_replicated::psql;
 
-/// A place for a cluster that `up` makes; whatever runs there is ended with it.
+/// A directory for a cluster that `up` creates; all processes that run there are stopped with it.
 pub struct Place {
     folder: tempfile::TempDir,
     pub ports: PortBase,
@@ -80,7 +80,7 @@ fn up_reports_an_agent_that_exits_immediately() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn up_makes_a_cluster_and_finds_it_again() {
+async fn up_creates_a_cluster_and_reuses_it_on_the_next_run() {
     let place = Place::new();
     let split = place.ports.split();
     let base = place.ports.get().to_string();
@@ -141,8 +141,32 @@ async fn up_makes_a_cluster_and_finds_it_again() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn version_status_and_doctor_report_an_unoptimized_build() {
+    if synapsedb_dev::binary::is_overridden() {
+        return crate::skip_on_this_machine("the profile of SYNAPSEDB_BIN is unknown");
+    }
+    // Cargo builds the profiles `dev` and `test` into this directory.
+    let is_unoptimized = binary().path().parent().unwrap().ends_with("debug");
+    let cluster = crate::cluster(1).await;
+    crate::failover::says(&cluster, &["status"], "HEALTHY").await;
+    let data = cluster.data().to_str().unwrap();
+    for arguments in [
+        &["version"][..],
+        &["--version"],
+        &["status", "--data", data],
+        &["status", "--json", "--data", data],
+        &["doctor", "--data", data],
+        &["doctor", "--json", "--data", data],
+    ] {
+        let output = text(&binary().run(arguments));
+        let has_note = output.contains("unoptimized build, not for benchmarks");
+        assert_eq!(has_note, is_unoptimized, "{arguments:?}: {output}");
+    }
+}
+
 #[test]
-fn a_split_port_is_no_others() {
+fn init_rejects_a_conflicting_or_privileged_split_port() {
     let place = Place::new();
     let (base, taken) = (place.ports.get().to_string(), place.ports.postgres(2).to_string());
     let output = place.run(&["init", "--port-base", &base, "--split-port", &taken]);
@@ -158,7 +182,7 @@ fn a_split_port_is_no_others() {
 }
 
 #[test]
-fn a_taken_port_is_named_with_its_process() {
+fn a_port_in_use_is_reported_with_its_process() {
     let place = Place::new();
     let port = place.ports.postgres(2);
     let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
@@ -183,7 +207,7 @@ fn an_unknown_command_or_option_is_refused_with_a_hint() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_join_are_reseeded_and_part_beside_a_supervisor() {
+async fn nodes_are_added_reseeded_and_removed_while_a_supervisor_runs() {
     let place = Place::new();
     let base = place.ports.get().to_string();
     let arguments = ["up", "--detach", "--no-sample", "--port-base", &base];

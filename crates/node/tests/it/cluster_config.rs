@@ -235,7 +235,7 @@ async fn an_attached_server_is_configured_and_a_reverted_setting_is_not_applied_
 }
 
 #[test]
-fn config_check_has_postgres_check_the_parameters() {
+fn config_check_validates_parameters_with_postgres() {
     let cluster = binary().lay_out(1);
     let (node, file) = (cluster.node(1), cluster.node(1).folder().join("agent.toml"));
     let check = || {

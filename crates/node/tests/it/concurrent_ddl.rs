@@ -100,7 +100,7 @@ async fn a_table_that_is_newer_than_the_snapshot_is_not_altered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
+async fn ddl_does_not_commit_after_a_referenced_object_has_changed() {
     let cluster = shared().await;
     let objects = "create type state as enum ('new', 'open'); create type unused as enum ('a');
         create domain amount as int; create schema old_home; create domain old_home.code as int";
@@ -136,7 +136,7 @@ async fn ddl_does_not_commit_after_a_change_of_what_it_refers_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_commits_beside_changes_that_do_not_affect_it() {
+async fn ddl_commits_despite_concurrent_changes_that_do_not_affect_it() {
     let cluster = shared().await;
     crate::privileges::admin(cluster.node(1)).sql("create role bystander role synapsedb").await;
     let objects = "create type state as enum ('new'); create sequence s0; create sequence used;

@@ -6,7 +6,7 @@ use crate::{NOTICED, binary};
 
 /// The unit tests of `ops::config` cover the other kinds of errors.
 #[test]
-fn a_broken_configuration_names_line_key_and_what_is_allowed() {
+fn a_configuration_error_reports_the_line_the_key_and_the_allowed_values() {
     let cluster = binary().lay_out(1);
     let path = cluster.node(1).folder().join("agent.toml");
     let valid = fs::read_to_string(&path).unwrap();
@@ -21,7 +21,7 @@ fn a_broken_configuration_names_line_key_and_what_is_allowed() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn a_missing_configuration_file_is_reported() {
     let output = binary().run(&["agent", "--config", "/nonexistent/agent.toml"]);
     assert!(!output.status.success());
     let text = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -1,4 +1,4 @@
-//! Concurrent writes: every node ends with the same rows, the later writer wins, and nothing passes unseen.
+//! Concurrent writes: every node ends with the same rows, the later writer wins, and no conflict goes undetected.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'stati
     (CLUSTER.cluster(binary()).await, turn)
 }
 
-/// Runs statements while no agent moves, so that none of the nodes sees what the others do; a later statement has a
+/// Runs statements while all agents are paused, so that no node sees the writes of the others; a later statement has a
 /// later commit time.
 pub(crate) async fn concurrently(cluster: &Cluster, statements: &[(u16, &str)]) {
     for node in cluster.nodes() {
@@ -53,7 +53,7 @@ async fn logs(cluster: &Cluster, table: &str, expected: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_later_of_two_inserts_stays() {
+async fn the_later_of_two_inserts_wins() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table twins (id int primary key, v text)").await;
     cluster.all_show("select count(*) from twins", &["0"]).await;
@@ -73,7 +73,7 @@ async fn the_later_of_two_inserts_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_and_a_delete_end_alike_in_both_orders() {
+async fn a_concurrent_update_and_delete_converge_in_both_orders() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table pairs (id int primary key, v text)").await;
     cluster.node(1).sql("insert into pairs select i, 'old' from generate_series(1, 4) i").await;
@@ -95,7 +95,7 @@ async fn an_update_and_a_delete_end_alike_in_both_orders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_large_transaction_that_others_have_written_are_told_and_settled_alike() {
+async fn conflicts_within_a_large_transaction_are_resolved_identically_on_all_nodes() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table many (id int primary key, v text)").await;
     cluster.node(1).sql("insert into many select i, 'old' from generate_series(1, 600) i").await;
@@ -117,7 +117,7 @@ async fn rows_of_a_large_transaction_that_others_have_written_are_told_and_settl
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_unique_value_goes_to_the_later_writer_wherever_its_row_is() {
+async fn the_later_writer_wins_a_unique_value_even_if_its_row_has_changed_since() {
     let (cluster, _turn) = cluster().await;
     cluster
         .node(1)
@@ -130,7 +130,7 @@ async fn a_unique_value_goes_to_the_later_writer_wherever_its_row_is() {
             (1, "insert into named values (1, 'a', 'x')"),
             (2, "insert into named values (2, 'a', 'y')"),
             (3, "insert into named values (3, 'b', 'y')"),
-            // The winner of 'b' moves on before the loser arrives anywhere.
+            // The winner of 'b' changes its value before the loser arrives anywhere.
             (1, "insert into named values (4, 'c', 'z')"),
             (2, "insert into named values (5, 'c', 'w')"),
             (2, "update named set name = 'd' where id = 5"),
@@ -144,7 +144,7 @@ async fn a_unique_value_goes_to_the_later_writer_wherever_its_row_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncate_leaves_what_it_had_not_seen() {
+async fn a_truncate_keeps_concurrently_written_rows() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table emptied_concurrently (id int primary key, v text)").await;
     cluster.node(1).sql("insert into emptied_concurrently values (1, 'old'), (2, 'old')").await;
@@ -163,7 +163,7 @@ async fn a_truncate_leaves_what_it_had_not_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_that_are_changed_concurrently_end_alike() {
+async fn concurrent_key_changes_converge() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table moved (id int primary key, v text)").await;
     cluster.node(1).sql("insert into moved values (1, 'one'), (3, 'three')").await;
@@ -185,7 +185,7 @@ async fn keys_that_are_changed_concurrently_end_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writers_that_had_seen_each_other_are_no_conflict() {
+async fn causally_ordered_writes_do_not_conflict() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table passed_on (id int primary key, n int)").await;
     cluster.node(1).sql("insert into passed_on values (1, 0)").await;
@@ -203,7 +203,7 @@ async fn writers_that_had_seen_each_other_are_no_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_cannot_be_applied_is_quarantined_and_the_stream_goes_on() {
+async fn a_row_that_cannot_be_applied_is_quarantined_and_replication_continues() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table checked (id int primary key, v int)").await;
     cluster.all_show("select count(*) from checked", &["0"]).await;
@@ -234,7 +234,7 @@ async fn a_row_that_cannot_be_applied_is_quarantined_and_the_stream_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_that_the_winner_left_out_is_what_the_winner_had() {
+async fn the_winning_update_keeps_its_unchanged_large_value() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table toasted (id int primary key, v text, large text)").await;
     cluster.node(1).sql("alter table toasted alter large set storage external").await;
@@ -256,7 +256,7 @@ async fn a_large_value_that_the_winner_left_out_is_what_the_winner_had() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_whose_origin_does_not_answer_comes_when_it_does() {
+async fn a_large_value_is_fetched_once_its_origin_responds_again() {
     let (cluster, _turn) = cluster().await;
     let (here, origin) = (cluster.node(1), cluster.node(3));
     here.sql("create table awaited (id int primary key, v text, large text)").await;
@@ -274,7 +274,7 @@ async fn a_large_value_whose_origin_does_not_answer_comes_when_it_does() {
     for node in cluster.nodes() {
         node.resume();
     }
-    // The update has come; what it left out is asked for when the origin is silent again.
+    // The update has arrived; the omitted value is requested when the origin is unresponsive again.
     let held = "select count(*) from pg_stat_activity
                 where application_name = 'synapsedb apply 3' and wait_event_type = 'Lock'";
     eventually("the update is held back", NOTICED, async || agent(here).shows(held, &["1"]).await)
@@ -313,7 +313,7 @@ async fn a_composite_with_a_null_field_passes_the_slow_path() {
     concurrently(
         &cluster,
         &[
-            // Columns of two writers make one row; what neither of them changed is kept.
+            // The columns of two writers are merged into one row; columns that neither changed are kept.
             (1, "update composed set v = 'one'"),
             (2, "update composed set w = 'two' where id <> 2"),
             (2, "update composed set p.b = null, p.a = 20 where id = 2"),
@@ -337,8 +337,8 @@ async fn a_composite_with_a_null_field_passes_the_slow_path() {
     cluster.all_show(rows, &["11|(1,)|0", "12|(,)|0"]).await;
 }
 
-/// Node 1 has deleted row 1 of `table`, and for a moment had the unique value of row 8, which is decoded there while
-/// the older inserts of both by node 2 are about to commit there, behind what the session that is returned holds back.
+/// Node 1 has deleted row 1 of `table`, and briefly held the unique value of row 8. It decodes this while node 2's
+/// older inserts of both rows are about to commit there, blocked by the returned session.
 async fn delete_under_an_insert_on_its_way(
     cluster: &Cluster,
     table: &str,
@@ -371,20 +371,20 @@ async fn delete_under_an_insert_on_its_way(
     eventually("the insert is held back", NOTICED, async || agent(here).shows(held, &["1"]).await)
         .await;
     here.resume_decoding().await;
-    // Behind the delete: who has it, has the delete.
+    // This follows the delete, so a node that has it also has the delete.
     here.sql(&format!("insert into {table} values (3, 'behind')")).await;
     let behind = format!("select count(*) from {table} where id = 3");
     eventually("the delete is decoded", NOTICED, async || {
         cluster.node(3).shows(&behind, &["1"]).await
     })
     .await;
-    // Whoever looks at once, too early, has looked by now.
+    // A check that runs immediately, and therefore too early, has run by now.
     tokio::time::sleep(Duration::from_millis(300)).await;
     holder
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delete_that_is_decoded_while_an_older_insert_is_on_its_way_removes_it() {
+async fn a_delete_decoded_while_an_older_insert_is_in_flight_removes_the_row() {
     let (cluster, _turn) = cluster().await;
     let holder = delete_under_an_insert_on_its_way(&cluster, "on_its_way").await;
     holder.batch_execute("commit").await.unwrap();
@@ -392,11 +392,11 @@ async fn a_delete_that_is_decoded_while_an_older_insert_is_on_its_way_removes_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_lost_to_a_local_write_goes_also_after_a_restart() {
+async fn a_row_that_lost_to_a_local_write_is_removed_even_after_a_restart() {
     let (cluster, _turn) = cluster().await;
     let holder = delete_under_an_insert_on_its_way(&cluster, "not_looked_at").await;
     let here = cluster.node(1);
-    // Has the table as soon as the insert has committed, so that the row stays for now.
+    // Locks the table as soon as the insert has committed, so that the row remains for now.
     let table_holder = here.session().await;
     let lock = "begin; lock table not_looked_at in share mode";
     let (locked, held_back) = tokio::join!(table_holder.batch_execute(lock), async {
@@ -410,7 +410,7 @@ async fn what_lost_to_a_local_write_goes_also_after_a_restart() {
     let rows = "select id, v from not_looked_at where id in (1, 8) order by id";
     let older = ["1|older", "8|taken"];
     eventually("the insert commits", NOTICED, async || here.shows(rows, &older).await).await;
-    // It has been decoded when what is written upon it has been.
+    // The write has been decoded once a later write has been.
     here.sql("create table upon_it (id int primary key)").await;
     cluster.all_show("select count(*) from upon_it", &["0"]).await;
     here.kill_agent();
@@ -421,7 +421,7 @@ async fn what_lost_to_a_local_write_goes_also_after_a_restart() {
     cluster.all_show("select id from not_looked_at order by id", &["2", "3", "4"]).await;
 }
 
-/// Who had lost a parent by the log of a node: child, parent, their writers, and whether their times are told.
+/// The children that lost a parent, in a node's log: child, parent, their writers, and whether their times are logged.
 const BEREAVED: &str =
     "select table_name, local_row ->> 'id', remote_row ->> 'id', local_node, remote_node,
         key ->> 'id', local_time is not null, remote_time is not null
@@ -435,7 +435,7 @@ async fn all_tell(cluster: &Cluster, expected: &[&str]) {
         })
         .await;
     }
-    // Nothing more comes later, such as the same again.
+    // No further entries, such as duplicates, are logged later.
     tokio::time::sleep(Duration::from_millis(500)).await;
     for node in cluster.nodes() {
         node.shows(BEREAVED, expected).await.unwrap();
@@ -465,7 +465,7 @@ const FAMILIES: &str = "
     insert into parts_that_go values (1), (2);
     insert into emptied_parents values (1), (2)";
 
-/// What is written while no node hears of another.
+/// The writes that are made while the nodes cannot see each other.
 const APART: &[(u16, &str)] = &[
     // The delete first, the child first, and a key that changes.
     (1, "delete from parents_that_go where id = 1"),
@@ -474,7 +474,7 @@ const APART: &[(u16, &str)] = &[
     (1, "delete from parents_that_go where id = 2"),
     (2, "update parents_that_go set id = 30 where id = 3"),
     (3, "insert into bereaved values (13, 3)"),
-    // Nobody's child, and children of parents that stay.
+    // A child without a parent, and children of parents that remain.
     (2, "insert into bereaved values (14, null)"),
     (3, "insert into bereaved values (15, 5)"),
     (1, "delete from parents_that_go where id = 6"),
@@ -488,7 +488,7 @@ const APART: &[(u16, &str)] = &[
     (2, "insert into bereaved_parts values (1, 1), (2, 2)"),
     (3, "truncate emptied_parents cascade"),
     (2, "insert into bereaved_by_truncate values (1, 1)"),
-    // By a parent that takes the other's unique value.
+    // By a parent that takes the other parent's unique value.
     (1, "insert into rivals values (1, 'same')"),
     (1, "insert into bereaved_by_rivals values (1, 1)"),
     (2, "insert into rivals values (2, 'same')"),
@@ -496,7 +496,7 @@ const APART: &[(u16, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_child_whose_parent_goes_concurrently_stays_and_every_node_tells() {
+async fn a_child_row_survives_a_concurrent_parent_delete_and_every_node_reports_it() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql(FAMILIES).await;
     cluster.all_show("select count(*) from emptied_parents", &["2"]).await;
@@ -527,7 +527,7 @@ async fn a_child_whose_parent_goes_concurrently_stays_and_every_node_tells() {
         crate::repl::run(&cluster, &["conflicts", "ls"], &["--type", "foreign_key", "--node", "2"]);
     assert!(code == 0 && text.contains("public.bereaved_parts"), "{text}{error}");
 
-    // Who knows of a delete is refused at home, and is no conflict; a restart tells nothing again.
+    // A write that has seen the delete is refused locally and is not a conflict; a restart logs nothing again.
     let refused = cluster.node(3).server().sqlstate("insert into bereaved values (17, 1)").await;
     assert_eq!(refused, "23503");
     cluster.node(2).kill_agent();
@@ -540,7 +540,7 @@ async fn a_child_whose_parent_goes_concurrently_stays_and_every_node_tells() {
 
 /// Indexes whose values only the server computes.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_later_row_stays_by_any_index() {
+async fn the_later_row_wins_under_partial_indexes_and_exclusion_constraints() {
     let (cluster, _turn) = cluster().await;
     cluster
         .node(1)
@@ -570,7 +570,7 @@ async fn the_later_row_stays_by_any_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_before() {
+async fn a_row_that_lost_on_any_index_is_removed_even_if_the_winner_is_already_gone() {
     let (cluster, _turn) = cluster().await;
     let kinds = [
         ("by_part", "create unique index on by_part (v) where id > 0"),
@@ -599,7 +599,7 @@ async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_bef
             cluster.node(1).shows(&lost, &["3"]).await
         })
         .await;
-        // The later write is never made on node 1, which has a still later one of that row.
+        // The later write is never applied on node 1, which has a still later write of that row.
         let set = |v: &str| format!("update {table} set v = '{v}' where id = 2");
         cluster.node(2).sql(&set("c")).await;
         cluster.all_show(&all, &["1a", "2c"]).await;
@@ -609,7 +609,7 @@ async fn a_row_that_lost_by_any_index_is_gone_also_where_the_winner_was_gone_bef
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_that_leaves_a_large_value_out_takes_its_place_in_any_index() {
+async fn an_update_that_omits_a_large_value_is_checked_for_conflicts_on_every_index() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create domain needed as text not null").await;
     for (table, index) in [
@@ -632,18 +632,18 @@ async fn an_update_that_leaves_a_large_value_out_takes_its_place_in_any_index() 
         let set = |v: &str| format!("update {table} set v = '{v}' where id = 1");
         concurrently(&cluster, &[(1, &put(2, "x")), (2, &set("x"))]).await;
         cluster.all_show(&all, &["1x"]).await;
-        // Also where it has lost to a still later one.
+        // The same holds if the update has lost to a still later update.
         concurrently(&cluster, &[(1, &put(3, "y")), (2, &set("y")), (1, &set("z"))]).await;
         cluster.all_show(&all, &["1z"]).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_were_written_behind_a_savepoint_have_the_writer_of_their_transaction() {
+async fn rows_written_after_a_savepoint_are_attributed_to_their_transaction() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table nested (id int primary key, v text unique)").await;
     cluster.all_show("select count(*) from nested", &["0"]).await;
-    // Node 1 meets the others' writes only when it knows of a much later commit of its own.
+    // Node 1 receives the others' writes only after it knows of a much later commit of its own.
     let holder = cluster.node(1).session().await;
     holder.rows("begin; insert into nested values (9, 'held')").await.unwrap();
     concurrently(

@@ -88,6 +88,8 @@ def inspect(name):
 
 def overview():
     shows("3 of 3", "Primary\nNode 1")
+    labels = "//table[.//th[4][.='Zone']]//tr[*[1][.='Node 3']][*[4][.='eu-west-1a']][*[5][.='100']]"
+    eventually(lambda: browser.find_elements("xpath", labels))
     press("//button[@title='Drain node 3?']")
     browser.switch_to.active_element.send_keys(Keys.ESCAPE)
     focused = browser.switch_to.active_element

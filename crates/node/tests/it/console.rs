@@ -23,6 +23,7 @@ async fn every_page_and_action_works_in_a_browser() {
     let cluster = crate::cluster(3).await;
     crate::failover::pause(&cluster).await;
     crate::failover::make_primary(&cluster, 1).await;
+    cluster.command(&["config", "set", "node.zone", "eu-west-1a", "--node", "3"]);
     cluster.node(1).agent_server().sql(CONFLICTS).await;
     let nodes = cluster.nodes().iter().map(|node| {
         let sql = crate::privileges::admin(node).url();

@@ -1,5 +1,5 @@
-//! The convergence matrix: concurrent writes of every kind on three nodes, which meet each other in every order; all
-//! nodes must end with the row that must win.
+//! The convergence matrix: concurrent writes of every kind on three nodes, which arrive in every order; all nodes must
+//! end with the row that must win.
 
 mod cases;
 
@@ -38,7 +38,7 @@ fn numbered(sql: &str, number: usize) -> String {
     sql.replace("$k", &number.to_string())
 }
 
-/// Which two nodes meet first, and who comes last.
+/// Which two nodes exchange their writes first, and which node comes last.
 const ORDERS: [[u16; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
 /// When the writes of a round are committed.
@@ -46,27 +46,27 @@ const ORDERS: [[u16; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1
 enum Times {
     /// One after the other.
     InOrder,
-    /// All in one microsecond: the clocks of all nodes stand still.
+    /// All in the same microsecond: the clocks of all nodes are stopped.
     AtOnce,
-    /// One after the other, and a node rewrites the table in between, which is no write of its rows.
+    /// One after the other, with a table rewrite on one node in between, which does not count as a write of its rows.
     Rewritten,
 }
 
-/// Stores all rows anew of the table to which `sql` writes, if it has the column for it.
+/// Rewrites all rows of the table to which `sql` writes, if the table has the required column.
 fn rewrite(sql: &str) -> Option<String> {
     let tables = ["met", "met_unique", "met_large", "met_toast"];
     let table = sql.split_whitespace().find(|word| tables.contains(word))?;
     Some(format!("alter table {table} alter v type text using v || ''"))
 }
 
-/// Lets the clocks of all nodes stand still at the next full second, which comes later for everybody.
+/// Stops the clocks of all nodes at the next full second, which is in the future for every node.
 fn stop_clocks(cluster: &Cluster) -> u64 {
     let second = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 1;
     cluster.nodes().iter().for_each(|node| node.stop_clock(second));
     second
 }
 
-/// The clocks go on when the time has come at which they stood still, so that none is set back.
+/// Resumes the clocks once the time at which they stopped has come, so that no clock is set back.
 async fn let_clocks_go_on(cluster: &Cluster, second: u64) {
     let until = UNIX_EPOCH + Duration::from_secs(second);
     let left = until.duration_since(SystemTime::now()).unwrap_or_default();
@@ -74,7 +74,7 @@ async fn let_clocks_go_on(cluster: &Cluster, second: u64) {
     cluster.nodes().iter().for_each(|node| node.set_clock(0));
 }
 
-/// Runs all cases beside each other in one round: everything is written while the agents stand still, then they go on
+/// Runs all cases together in one round: everything is written while the agents are paused, and the agents then resume
 /// in this order.
 async fn meet(
     cluster: &Cluster,
@@ -147,7 +147,7 @@ async fn check(cluster: &Cluster, cases: &[&Case], times: Times) {
     let first_round = prepare_rounds(cluster).await;
     let mut wrong = Vec::new();
     for (round, order) in ORDERS.into_iter().enumerate() {
-        // Each pair that meets first once, and another node that rewrites.
+        // Each pair of nodes goes first once, each time with a different node that rewrites.
         if times != Times::Rewritten || [0, 3, 5].contains(&round) {
             wrong.extend(meet(cluster, cases, times, first_round + round, order).await);
         }
@@ -164,7 +164,7 @@ async fn check(cluster: &Cluster, cases: &[&Case], times: Times) {
     }
 }
 
-/// A cluster whose nodes have clocks of their own, or why there is none.
+/// A cluster whose nodes have their own clocks, or the reason why that is not possible.
 async fn cluster_with_clocks() -> Result<Cluster, String> {
     Node::can_have_own_clock()?;
     let cluster = binary().lay_out(3);
@@ -174,13 +174,13 @@ async fn cluster_with_clocks() -> Result<Cluster, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn concurrent_writes_end_alike_on_all_nodes_whoever_meets_first() {
+async fn concurrent_writes_converge_in_every_arrival_order() {
     let cluster = exclusive().await;
     check(&cluster, &CASES.iter().collect::<Vec<_>>(), Times::InOrder).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rewrite_between_concurrent_writes_changes_nothing() {
+async fn a_table_rewrite_between_concurrent_writes_does_not_change_the_result() {
     let cluster = exclusive().await;
     check(&cluster, &CASES.iter().collect::<Vec<_>>(), Times::Rewritten).await;
     for node in cluster.nodes() {
@@ -195,7 +195,7 @@ async fn a_rewrite_between_concurrent_writes_changes_nothing() {
 
 /// D2, D3 and D4: equal commit times, a clock that is ahead within the guard, and one that is ahead beyond it.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_end_alike_whatever_their_clocks_show() {
+async fn nodes_converge_despite_clock_skew() {
     let cluster = match cluster_with_clocks().await {
         Ok(cluster) => cluster,
         Err(reason) => return skip(&reason),
@@ -207,7 +207,7 @@ async fn nodes_end_alike_whatever_their_clocks_show() {
     cluster.equal_rows_within(EQUAL_TIMEOUT).await.unwrap();
 }
 
-/// D4: what node 2 writes with a clock that is ahead, others overwrite as soon as they see it; that is what stays.
+/// D4: node 2 writes with a clock that is ahead; other nodes overwrite the row as soon as they see it, and they win.
 async fn a_clock_ahead_never_beats_a_later_write(cluster: &Cluster) {
     cluster.node(2).set_clock(400);
     for round in 1..=3_u16 {
@@ -233,7 +233,7 @@ async fn a_clock_ahead_never_beats_a_later_write(cluster: &Cluster) {
     cluster.all_show(conflicts, &["0"]).await;
 }
 
-/// Setting a clock back is said, and moves the primary away until it has caught up; nobody keeps other rows.
+/// Setting a clock back is reported, and moves the primary away until the clock has caught up; no node diverges.
 async fn a_clock_that_is_set_back_gives_up_the_primary(cluster: &Cluster) {
     let port = "select current_setting('port')";
     let written_at = async || cluster.write_endpoint().value(port).await;
@@ -270,7 +270,7 @@ async fn a_clock_that_is_set_back_gives_up_the_primary(cluster: &Cluster) {
     cluster.all_show("select v from met where id = 211", &["later"]).await;
 }
 
-/// What node 2 writes with a clock that is too far ahead waits, and is told; the rest flows; nothing is lost.
+/// Node 2's writes with a clock that is too far ahead wait and are reported; other streams continue; nothing is lost.
 async fn a_clock_beyond_the_guard_holds_its_node_back(cluster: &Cluster) {
     cluster.node(2).set_clock(3_000);
     cluster.node(2).sql("insert into met values (201, 'ahead')").await;
@@ -291,7 +291,7 @@ async fn a_clock_beyond_the_guard_holds_its_node_back(cluster: &Cluster) {
     assert_eq!(cluster.node(1).rows(seen).await, ["202"], "it was applied before its time");
     assert!(cluster.node(1).metric("synapsedb_replication_clock_skew_waits_total", "").await > 0.0);
     assert!(cluster.node(1).log().contains("one of the two clocks is wrong"));
-    // When its time has come here, what is written here is later.
+    // Once the local clock has reached that commit time, local writes are later.
     eventually("the row is seen", NOTICED, async || {
         cluster.node(1).shows(seen, &["201", "202"]).await
     })
@@ -301,10 +301,10 @@ async fn a_clock_beyond_the_guard_holds_its_node_back(cluster: &Cluster) {
     cluster.all_show(later, &["later"]).await;
 }
 
-/// D15: a row that cannot be applied is kept and told, nothing else is skipped with it, what comes later is applied,
-/// and giving it up is a difference that a comparison finds.
+/// D15: a row that cannot be applied is quarantined and reported, nothing else is skipped with it, later changes are
+/// applied, and discarding the row causes a difference that verification detects.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_skipped_unseen() {
+async fn no_change_is_skipped_silently() {
     let cluster = exclusive().await;
     cluster.node(1).sql("create table met_skipped (id int primary key, v int)").await;
     cluster.all_show("select count(*) from met_skipped", &["0"]).await;
@@ -324,7 +324,7 @@ async fn nothing_is_skipped_unseen() {
     .await;
     let (code, text, _) = run(&cluster, &["verify", "met_skipped"], &[]);
     assert!(code == 4, "the difference is not told: {code} {text}");
-    // The next write on a row makes it whole, and what was kept of before loses against it.
+    // The next write on a row repairs the row, and the earlier quarantined change loses to it.
     cluster.node(3).sql("update met_skipped set v = 8 where id = 2").await;
     let right = "select v from met_skipped where id = 2";
     cluster.all_show(right, &["8"]).await;
@@ -335,7 +335,7 @@ async fn nothing_is_skipped_unseen() {
     let (code, text, error) = run(&cluster, &["repl", "retry"], &[&kept_id]);
     assert!(code == 0, "{text}{error}");
     cluster.all_show(right, &["8"]).await;
-    // What is given up stays different until it is repaired.
+    // A discarded change leaves a difference until it is repaired.
     let kept_id = format!("2/{}", cluster.node(2).value(&id(4)).await);
     let (code, text, error) = run(&cluster, &["repl", "skip"], &[&kept_id, "--yes"]);
     assert!(code == 0, "{text}{error}");
@@ -347,9 +347,9 @@ async fn nothing_is_skipped_unseen() {
     cluster.equal_rows_within(EQUAL_TIMEOUT).await.unwrap();
 }
 
-/// D5 and D6: node 3 hears of what followed before it hears of the row.
+/// D5 and D6: node 3 receives the dependent changes before it receives the row.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_follows_an_insert_never_overtakes_it() {
+async fn a_dependent_change_never_overtakes_an_insert() {
     let cluster = exclusive().await;
     let tables = "create table overtaken (id int primary key, v text)";
     cluster.node(1).sql(tables).await;
@@ -365,7 +365,7 @@ async fn what_follows_an_insert_never_overtakes_it() {
     cluster.node(2).sql(follow).await;
     cluster.node(1).pause_agent();
     cluster.node(3).resume();
-    // What node 2 wrote reaches node 3 alone; it must not be seen there without its cause.
+    // Only the write of node 2 reaches node 3; it must not be visible there without its cause.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let early = cluster.node(3).rows("select id, v from overtaken order by id").await;
     // The insert may have reached node 3's socket before node 1 was paused. Any prefix of the history is correct.
@@ -377,7 +377,7 @@ async fn what_follows_an_insert_never_overtakes_it() {
 
 /// D12: rows that a truncate had not seen stay, whether they were written before or after it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncate_and_concurrent_rows_end_alike_whoever_meets_first() {
+async fn a_truncate_and_concurrent_writes_converge_in_every_arrival_order() {
     let cluster = exclusive().await;
     let first_round = prepare_rounds(&cluster).await;
     cluster.node(1).sql("create table met_emptied (id int primary key, v text)").await;
@@ -403,10 +403,10 @@ async fn a_truncate_and_concurrent_rows_end_alike_whoever_meets_first() {
     }
 }
 
-/// Writers on all nodes put and truncate the same few rows, while agents stand still now and then: what one node has
-/// taken away, a write that comes late must not bring back there alone.
+/// Writers on all nodes upsert and truncate the same few rows, while agents are paused now and then. A late write must
+/// not restore a truncated row on only one node.
 #[tokio::test(flavor = "multi_thread")]
-async fn truncates_among_many_writers_end_alike() {
+async fn truncates_among_many_writers_converge() {
     let cluster = cluster(3).await;
     let table = "create table often_emptied (id int primary key, v text, large text)";
     cluster.node(1).sql(table).await;
@@ -428,7 +428,7 @@ async fn truncates_among_many_writers_end_alike() {
                         node.number()
                     ),
                 };
-                // A deadlock with a truncate is a user's to repeat.
+                // After a deadlock with a truncate, the user has to retry.
                 let _ = session.rows(&sql).await;
             }
         });

@@ -1,9 +1,9 @@
-//! A flipped bit or a missing file in what the agent keeps is found by its checksum and refused, never served.
+//! A flipped bit or a missing file in the agent's stored data is detected by its checksum and refused, never served.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use synapsedb_dev::{HttpPort, eventually};
+use synapsedb_dev::{HttpPort, Node, eventually};
 
 use crate::{NOTICED, agent, cluster};
 
@@ -21,7 +21,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Flips one bit of every place where `text` stands in the file; says how many there were.
+/// Flips one bit in every occurrence of `text` in the file, and returns the number of occurrences.
 fn flip(path: &Path, text: &[u8]) -> usize {
     let mut bytes = fs::read(path).unwrap();
     let places: Vec<_> = (0..bytes.len().saturating_sub(text.len()))
@@ -41,9 +41,9 @@ fn complains(log: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_the_spool_is_found() {
+async fn a_flipped_bit_in_the_spool_is_detected() {
     let cluster = cluster(3).await;
-    // Node 3 is away, so that the spool of node 1 has to keep the rows for it.
+    // Node 3 is down, so that the spool of node 1 has to keep the rows for it.
     cluster.node(1).sql("create table spooled (id int primary key, v text)").await;
     cluster.all_show("select count(*) from spooled", &["0"]).await;
     cluster.node(3).stop();
@@ -75,7 +75,7 @@ async fn a_flipped_bit_in_the_spool_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_the_raft_file_is_found() {
+async fn a_flipped_bit_in_the_raft_file_is_detected() {
     let cluster = cluster(3).await;
     cluster.node(2).stop();
     let address = format!("127.0.0.1:{}", cluster.node(1).peers_port());
@@ -91,7 +91,7 @@ async fn a_flipped_bit_in_the_raft_file_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_raft_file_or_a_missing_one_is_refused() {
+async fn a_truncated_or_missing_raft_file_prevents_startup() {
     let cluster = cluster(3).await;
     cluster.node(2).stop();
     let file = files(&cluster.node(2).folder().join("raft"), ".redb").remove(0);
@@ -107,7 +107,7 @@ async fn a_cut_raft_file_or_a_missing_one_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_or_broken_identity_is_refused() {
+async fn a_missing_or_invalid_identity_file_prevents_startup() {
     let cluster = cluster(1).await;
     cluster.node(1).stop();
     let file = cluster.node(1).folder().join("identity.json");
@@ -122,22 +122,48 @@ async fn a_lost_or_broken_identity_is_refused() {
     cluster.start().await;
 }
 
-/// From PostgreSQL 16 on, an applier that is ended between the last statement of a transaction and its commit leaves
-/// progress behind that was never made.
+/// From PostgreSQL 16 on, an apply worker that is terminated between the last statement of a transaction and its commit
+/// leaves progress behind that was never made.
 #[tokio::test(flavor = "multi_thread")]
-async fn progress_that_no_commit_stands_behind_is_taken_back() {
-    aborted_progress_is_rewound(&cluster(3).await, "select").await;
+async fn progress_of_an_aborted_transaction_is_rewound() {
+    aborted_progress_is_rewound(&cluster(3).await, "select", async |node| node.start()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn aborted_progress_is_rewound_although_its_record_is_frozen() {
     let Some(cluster) = crate::cluster_on_18(3, |_| {}).await else { return };
     let age = "set synchronous_commit = local; update synapsedb.verified_progress set horizon = 3";
-    aborted_progress_is_rewound(&cluster, age).await;
+    aborted_progress_is_rewound(&cluster, age, async |node| node.start()).await;
+}
+
+/// Only a temporary slot can show which of the tied transactions have committed.
+#[tokio::test(flavor = "multi_thread")]
+async fn apply_waits_while_tied_progress_cannot_be_verified() {
+    let Some(cluster) = crate::cluster_on_18(3, |_| {}).await else { return };
+    let take_slots = "select count(pg_create_physical_replication_slot('taken_' || n, false, true))
+        from generate_series((select count(*) from pg_replication_slots) + 1,
+            current_setting('max_replication_slots')::bigint) n";
+    let start_without_slots = async |node: &Node| {
+        let holder = agent(node).session().await;
+        holder.rows(take_slots).await.unwrap();
+        node.start();
+        eventually("the status reports the tie", NOTICED, async || {
+            let response = node.try_http(HttpPort::Raft, "/replication/status").await;
+            let (_, status) = response.map_err(|error| error.to_string())?;
+            if status.contains("commit time is not unique") { Ok(()) } else { Err(node.log_tail()) }
+        })
+        .await;
+        assert_eq!(node.value("select count(*) from told").await, "2");
+    };
+    aborted_progress_is_rewound(&cluster, "select", start_without_slots).await;
 }
 
 /// All rows have the same commit time. The table has no key, so a repeated transaction would add a row.
-async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_stopped: &str) {
+async fn aborted_progress_is_rewound(
+    cluster: &synapsedb_dev::Cluster,
+    while_stopped: &str,
+    restart: impl AsyncFnOnce(&Node),
+) {
     let (one, two) = (cluster.node(1), cluster.node(2));
     one.sql("create table told (id int)").await;
     let (writer, time) = (agent(one).session().await, one.value("select now()").await);
@@ -159,14 +185,13 @@ async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_sto
         starts.push(one.value("select pg_current_wal_insert_lsn()::text").await);
         writer.rows(&insert(id, "0/1")).await.unwrap();
     }
-    let written = &starts[2];
     let mut received = String::new();
     eventually("node 2 has received the rows", NOTICED, async || {
         let status = two.http(HttpPort::Raft, "/replication/status").await;
         let lanes = status["lanes"].as_array().unwrap();
         let lane = lanes.iter().find(|lane| lane["origin"] == 1).unwrap();
         received = lane["received_lsn"].as_str().unwrap().to_owned();
-        let behind = format!("select '{received}'::pg_lsn > '{written}'::pg_lsn");
+        let behind = format!("select '{received}'::pg_lsn > '{}'::pg_lsn", starts[2]);
         match one.value(&behind).await.as_str() {
             "t" if lane["applied_lsn"] != lane["received_lsn"] => Ok(()),
             _ => Err(lane.to_string()),
@@ -199,7 +224,7 @@ async fn aborted_progress_is_rewound(cluster: &synapsedb_dev::Cluster, while_sto
     let version = "select current_setting('server_version_num')::int >= 160000";
     assert_eq!(lied, liar.rows(version).await.unwrap() == ["t"]);
     drop(liar);
-    two.start();
+    restart(two).await;
     cluster.all_show("select count(*) from told", &["4"]).await;
     cluster.assert_equal_rows().await;
     assert_eq!(two.log().contains("was never committed"), lied, "{}", two.log_tail());

@@ -62,7 +62,7 @@ const KINDS: &[(&str, &str)] = &[
     ),
 ];
 
-/// What a client sends as one text, and a query that shows the right answer on every node once it has arrived.
+/// A client's query string, and a query that returns the expected result on every node once the string is replicated.
 const TEXTS: &[(&str, &str, &str)] = &[
     (
         "create table text_a (id int primary key, at date);
@@ -127,7 +127,7 @@ const TEXTS: &[(&str, &str, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_statement_of_a_text_arrives() {
+async fn every_statement_of_a_multi_statement_query_is_replicated() {
     let cluster = shared().await;
     for (number, (text, look, right)) in TEXTS.iter().enumerate() {
         cluster.node(number as u16 % 3 + 1).sql(text).await;
@@ -136,7 +136,7 @@ async fn every_statement_of_a_text_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_migration_in_one_long_text_arrives() {
+async fn a_migration_in_one_long_query_string_is_replicated() {
     let cluster = shared().await;
     let (body, many) = ("x".repeat(1_100_000), 60);
     let tables = (0..many).map(|table| format!("create table long_{table} (id int primary key);"));
@@ -155,7 +155,7 @@ async fn a_migration_in_one_long_text_arrives() {
 
 /// Java's driver, for one, sets the time zone of every session.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_means_the_same_on_every_node() {
+async fn a_statement_has_the_same_meaning_on_every_node() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -175,7 +175,7 @@ async fn a_statement_means_the_same_on_every_node() {
             &["2026-06-30 22:30:00|2026-01-02|2026-07-01 10:00:00"],
         )
         .await;
-    // What a statement computes it does not compute again.
+    // Values that a statement has computed are not computed again.
     cluster
         .node(3)
         .sql(
@@ -193,7 +193,7 @@ async fn a_statement_means_the_same_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_lives_through_its_changes() {
+async fn a_table_is_created_altered_renamed_and_dropped_on_all_nodes() {
     let cluster = shared().await;
     cluster.node(1).sql("create table changed (id int primary key, a text)").await;
     cluster.node(1).sql("insert into changed values (1, 'one')").await;
@@ -221,7 +221,7 @@ async fn a_table_lives_through_its_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_kind_of_object_arrives() {
+async fn every_kind_of_object_is_replicated() {
     let cluster = shared().await;
     for (number, (statement, look)) in KINDS.iter().enumerate() {
         let node = cluster.node(number as u16 % 3 + 1);
@@ -236,7 +236,7 @@ async fn every_kind_of_object_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_and_rows_of_one_transaction_arrive_together() {
+async fn ddl_and_rows_of_one_transaction_are_replicated_together() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -259,7 +259,7 @@ async fn ddl_and_rows_of_one_transaction_arrive_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn temporary_tables_stay_where_they_are() {
+async fn temporary_tables_are_not_replicated() {
     let cluster = shared().await;
     let session = cluster.node(1).session().await;
     session
@@ -277,7 +277,7 @@ async fn temporary_tables_stay_where_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_search_path_of_the_session_counts() {
+async fn ddl_uses_the_search_path_of_the_session() {
     let cluster = shared().await;
     cluster.node(1).sql("create schema elsewhere").await;
     cluster
@@ -292,7 +292,7 @@ async fn the_search_path_of_the_session_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ddl_waits_for_a_node_that_was_away() {
+async fn ddl_is_replicated_to_a_node_that_was_down() {
     let cluster = cluster(3).await;
     cluster.node(3).stop();
     cluster.node(1).sql("create table while_away (id int primary key, v text)").await;
@@ -311,12 +311,12 @@ async fn ddl_waits_for_a_node_that_was_away() {
     cluster.assert_equal_rows().await;
 }
 
-/// What tells the stream of a statement.
+/// The call that records a statement in the stream.
 const RECORD: &str = "synapsedb.record_ddl('CREATE TABLE', 'synapsedb_agent', 'public')";
 
 /// Whoever could forge a DDL message would be superuser on every other node.
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_can_forge_ddl() {
+async fn clients_cannot_forge_ddl_messages() {
     let cluster = shared().await;
     let forged = r#"{"tag":"CREATE TABLE","query":"create table forged (i int)","ordinal":1,"whole":true,
         "creates":null,"role":"synapsedb_agent","search_path":"public"}"#;
@@ -334,10 +334,10 @@ async fn nobody_can_forge_ddl() {
     ] {
         assert_eq!(server.sqlstate(&attempt).await, sqlstate, "{attempt}");
     }
-    // Messages are free for everybody, and mean nothing.
+    // Any role can emit messages, and they have no effect.
     let message = "select pg_logical_emit_message(true, 'synapsedb.ddl', $1)";
     cluster.node(1).sql(&message.replace("$1", &format!("'{forged}'"))).await;
-    // A name that only looks like the trigger's is quoted where the caller is told.
+    // A name that only resembles the trigger's is quoted where the caller is reported.
     cluster
         .node(1)
         .sql(&format!(
@@ -351,9 +351,9 @@ async fn nobody_can_forge_ddl() {
     cluster.all_show("select to_regclass('public.forged') is null", &["t"]).await;
 }
 
-/// Every node has the rows in another order, and would number them otherwise.
+/// Every node has the rows in a different order, and would number them differently.
 #[tokio::test(flavor = "multi_thread")]
-async fn values_that_a_new_column_gives_are_the_same_on_every_node() {
+async fn a_new_column_has_the_same_values_on_every_node() {
     let cluster = shared().await;
     cluster.node(1).sql("create table valued (what text, is_old boolean)").await;
     cluster.all_show("select count(*) from valued", &["0"]).await;
@@ -388,9 +388,9 @@ async fn values_that_a_new_column_gives_are_the_same_on_every_node() {
     cluster.all_show("select count(*) from valued", &["60"]).await;
 }
 
-/// REINDEX, of which PostgreSQL tells no trigger, mends what CREATE INDEX CONCURRENTLY has left.
+/// REINDEX, for which PostgreSQL fires no trigger, repairs the index that CREATE INDEX CONCURRENTLY has left.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_that_could_not_be_built_arrives_when_it_is_mended() {
+async fn an_index_whose_build_failed_is_replicated_once_it_is_rebuilt() {
     let cluster = shared().await;
     let node = cluster.node(2);
     node.sql(
@@ -411,9 +411,9 @@ async fn an_index_that_could_not_be_built_arrives_when_it_is_mended() {
     assert!(format!("{:#}", twice.unwrap_err()).contains("mended_v"));
 }
 
-/// A row that is on its way when a column changes keeps what it holds.
+/// A row that is in flight when a column changes keeps its values.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_an_alteration_had_not_seen_keeps_its_values() {
+async fn a_row_written_concurrently_with_alter_table_keeps_its_values() {
     let cluster = cluster(3).await;
     let [here, there] = [1, 2].map(|number| cluster.node(number));
     here.sql(

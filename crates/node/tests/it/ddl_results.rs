@@ -59,7 +59,7 @@ async fn assert_script_ran_once(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn extension_script_takes_effect_once_beside_writers() {
+async fn extension_script_takes_effect_once_despite_concurrent_writers() {
     let cluster = cluster_with_script().await;
     let (node, server) = (cluster.node(1), admin(cluster.node(1)));
     let stale = format!("begin isolation level repeatable read; {UPDATE}");

@@ -40,7 +40,7 @@ struct Ring {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rings_lose_their_youngest_transaction() {
+async fn the_youngest_transaction_of_a_deadlock_cycle_is_aborted() {
     let cluster = start().await;
     // Advisory locks through an endpoint are taken on the primary.
     make_primary(&cluster, 1).await;
@@ -101,7 +101,7 @@ async fn a_session_is_cancelled_if_its_rival_has_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ring_is_resolved_without_the_former_leader_and_hides_statements() {
+async fn a_deadlock_is_resolved_without_the_former_leader_and_statements_are_hidden() {
     let cluster = start().await;
     // The leader may also be the primary.
     pause(&cluster).await;

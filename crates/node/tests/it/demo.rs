@@ -63,7 +63,7 @@ async fn the_tour_runs_and_a_killed_demo_leaves_nothing_behind() {
 }
 
 #[test]
-fn completions_and_manual_pages_know_the_commands() {
+fn completions_and_manual_pages_include_the_commands() {
     let (binary, dir) = (crate::binary(), tempfile::tempdir().unwrap());
     let script = r#"source <("$0" completions bash); COMP_WORDS=(synapsedb import cu) COMP_CWORD=2
         _synapsedb synapsedb cu import; echo "${COMPREPLY[@]}""#;

@@ -115,6 +115,23 @@ async fn concurrent_transactions_have_outcomes_of_a_plain_server() {
     fixture.finish().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_transactions_on_sharded_tables_have_outcomes_of_a_plain_server() {
+    let (grammar, bin_dir) = (concurrent::built_in_grammar().unwrap(), programs(None).unwrap());
+    for replicas in [None, Some(2)] {
+        let (deployment, storage) =
+            (Some(Deployment::Temporary(binary(), 3)), Storage::Sharded { replicas });
+        let fixture = concurrent::Fixture::start(deployment, &bin_dir, grammar.schema(), storage)
+            .await
+            .unwrap();
+        let campaign = Campaign { no_shrink: true, ..campaign(1, 0) };
+        let summary =
+            concurrent::run(&campaign, &fixture, Workload::Generated(&grammar), 130).await.unwrap();
+        assert!(summary.anomalies().is_empty() && summary.waited() >= 10, "{summary}");
+        fixture.finish().await.unwrap();
+    }
+}
+
 fn campaign(seed: u64, statements: usize) -> Campaign {
     Campaign {
         seed,

@@ -1,4 +1,4 @@
-//! A full disk under the spool or the Raft log: clear words, nothing lost, and on it goes when there is room again.
+//! A full disk under the spool or the Raft log: a clear error, no data loss, and recovery once space is available.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ async fn a_full_disk_under_the_spool_loses_nothing() {
     cluster.wait_ready().await;
     cluster.all_show("select count(*) from crowded", &["2050"]).await;
     cluster.assert_equal_rows().await;
-    // What is mounted cannot be removed with the rest of the node.
+    // A mount point cannot be removed with the rest of the node.
     drop(disk);
     drop(cluster);
 }
@@ -81,7 +81,7 @@ async fn a_full_disk_under_the_raft_log_loses_nothing() {
     };
     cluster.start().await;
     disk.fill(0).unwrap();
-    // A lost leader makes the others vote, and a vote is written before it is given.
+    // The loss of the leader makes the others vote, and a vote is written to disk before it is granted.
     for number in [1, 2] {
         cluster.node(number).kill_agent();
         cluster.node(number).start();
@@ -93,13 +93,13 @@ async fn a_full_disk_under_the_raft_log_loses_nothing() {
     revive(cluster.node(3));
     cluster.wait_ready().await;
     cluster.all_show("select v from crowded", &["while full"]).await;
-    // What is mounted cannot be removed with the rest of the node.
+    // A mount point cannot be removed with the rest of the node.
     drop(disk);
     drop(cluster);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_whose_disk_is_nearly_full_gives_way() {
+async fn a_primary_whose_disk_is_nearly_full_is_replaced() {
     let cluster = cluster(3).await;
     let primary = async || {
         let state = cluster.node(2).http(HttpPort::Raft, "/raft/status").await;
@@ -127,7 +127,7 @@ async fn a_primary_whose_disk_is_nearly_full_gives_way() {
     .await;
     let told = cluster.command(&["history"]);
     assert!(told.contains("its disk is nearly full"), "{told}");
-    // What is mounted cannot be removed with the rest of the node.
+    // A mount point cannot be removed with the rest of the node.
     drop(disk);
     drop(cluster);
 }

@@ -1,4 +1,4 @@
-//! The doors of a cluster: TLS from agent to server with the cluster's own certificates, and clients' certificates.
+//! Access to a cluster: TLS from agent to server with the cluster's own certificates, and client certificates.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
@@ -9,7 +9,7 @@ use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::{NOTICED, binary};
 
-/// Whether the server connection of a new session is encrypted, as the server says.
+/// Whether the server connection of a new session is encrypted, as reported by the server.
 const IS_ENCRYPTED: &str = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
 
 /// Makes a node's server offer TLS with the certificate of its agent.
@@ -28,7 +28,7 @@ async fn switch_tls_on(node: &Node) {
         .await;
 }
 
-/// Sessions of the write endpoint, which some agent takes: what they say, by whether it is an answer or an error.
+/// Opens sessions at the write endpoint through any agent, and returns their outputs, split into results and errors.
 async fn ask_often(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (mut answers, mut errors) = (Vec::new(), Vec::new());
     for _ in 0..12 {
@@ -40,7 +40,7 @@ async fn ask_often(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     (answers, errors)
 }
 
-/// A certificate with this common name, and its key, as files in `folder`; what libpq is told of them.
+/// Writes a certificate with this common name and its key to `folder`, and returns the libpq parameters for them.
 fn certificate(folder: &Path, issuer: &Issuer<'_, KeyPair>, name: &str) -> String {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -70,7 +70,7 @@ fn psql(cluster: &Cluster, extra: &str) -> (bool, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_and_clients_show_certificates() {
+async fn servers_and_clients_authenticate_with_certificates() {
     let folder = tempfile::tempdir().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -89,7 +89,7 @@ async fn servers_and_clients_show_certificates() {
     }
     cluster.start().await;
 
-    // Managed servers offer no TLS by themselves: only the agent beside the primary reaches it, by its unix socket.
+    // Managed servers offer no TLS by default: only the primary's own agent reaches it, by its Unix socket.
     eventually("an agent says what it misses", NOTICED, async || {
         let (answers, errors) = ask_often(&cluster).await;
         let other = |answer: &String| answer != "f";

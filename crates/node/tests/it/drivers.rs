@@ -62,7 +62,7 @@ pub fn python(module: &str) -> Option<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn psql() {
+async fn psql_works_through_the_router() {
     let command = || {
         let mut command = Command::new("sh");
         command.arg(script("psql.sh"));
@@ -83,7 +83,7 @@ async fn psql() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn psycopg() {
+async fn psycopg_works_through_the_router() {
     let Some(python) = python("psycopg") else { return skip("python3-psycopg is not installed") };
     let command = || {
         let mut command = Command::new(&python);
@@ -105,7 +105,7 @@ async fn psycopg() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn asyncpg() {
+async fn asyncpg_works_through_the_router() {
     let Some(python) = python("asyncpg") else { return skip("python3-asyncpg is not installed") };
     let command = || {
         let mut command = Command::new(&python);
@@ -118,8 +118,8 @@ async fn asyncpg() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_postgres() {
-    // Where Debian puts its modules, after what the environment names.
+async fn node_postgres_works_through_the_router() {
+    // Debian's module directory, after the directories that the environment names.
     let modules = std::env::var("NODE_PATH").unwrap_or_default();
     let modules = format!("{modules}:/usr/share/nodejs");
     let mut load = Command::new("node");
@@ -137,7 +137,7 @@ async fn node_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn jdbc() {
+async fn jdbc_works_through_the_router() {
     let driver = Path::new("/usr/share/java/postgresql.jar");
     let java = Command::new("javac").arg("-version").output();
     if !driver.is_file() || !java.is_ok_and(|java| java.status.success()) {
@@ -163,7 +163,7 @@ async fn jdbc() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokio_postgres() {
+async fn tokio_postgres_works_through_the_router() {
     let cluster = routed().await;
     for way in [Way::Read, Way::Write] {
         let name = format!("tokio_postgres_{way:?}").to_lowercase();
@@ -188,7 +188,7 @@ async fn prepared_and_pipelined(server: &Server) {
     let transaction = session.transaction().await.unwrap();
     assert_eq!(transaction.query_one(&statement, &[&7, &1]).await.unwrap().get::<_, i32>(0), 8);
     transaction.commit().await.unwrap();
-    // All are sent before the first is answered.
+    // All queries are sent before the first response.
     let numbers: Vec<i32> = (0..200).collect();
     let parameters: Vec<_> = numbers.iter().map(|n| (*n, 1)).collect();
     let asked = parameters.iter().map(async |(n, id)| {
@@ -215,7 +215,7 @@ async fn copied(server: &Server) {
 async fn cancelled(server: &Server) {
     let session = server.session().await;
     let token = session.cancel_token();
-    // A request that comes before its statement cancels nothing: then another one follows.
+    // A request that arrives before its statement cancels nothing, so another request follows.
     let cancel = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         loop {

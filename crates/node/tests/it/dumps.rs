@@ -1,5 +1,5 @@
-//! `pg_dump` and `pg_restore` through the endpoints, as the owner of the database: what this product has in the
-//! database is in no dump, and a dump goes into any server.
+//! `pg_dump` and `pg_restore` through the endpoints, as the owner of the database: no dump contains SynapseDB's own
+//! objects, and a dump can be restored into any server.
 
 use std::path::Path;
 use std::process::Command;
@@ -39,7 +39,7 @@ const CONTENT: &str = "select (select count(*) from shop.customer), (select stri
     from shop.customer), (select count(*) from shop.open), (select count(*) from shop.note), \
     (select count(*) from shop.visit_new), (select count(*) from shop.names)";
 
-/// Runs a program of PostgreSQL, which must succeed and complain about nothing; answers what it prints.
+/// Runs a PostgreSQL program, which must succeed without warnings, and returns its output.
 fn run(program: &str, place: &Server, arguments: &[&str]) -> String {
     let mut command = Command::new(programs(None).unwrap().join(program));
     let output = command.arg("-d").arg(place.url()).args(arguments).output().unwrap();
@@ -48,7 +48,7 @@ fn run(program: &str, place: &Server, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The schema as `pg_dump` writes it, without what it says of a single dump.
+/// The schema as `pg_dump` writes it, without the lines that are specific to one dump.
 pub fn schema(place: &Server) -> Vec<String> {
     let text = run("pg_dump", place, &["--schema-only"]);
     let left_out = ["--", "\\", "COMMENT ON EXTENSION"];
@@ -65,7 +65,7 @@ fn path(path: &Path) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_of_the_owner_goes_into_any_server_and_back() {
+async fn a_dump_by_the_owner_restores_into_a_plain_server_and_into_the_cluster() {
     let cluster = cluster(2).await;
     let write = cluster.write_endpoint();
     write.sql(SCHEMA).await;

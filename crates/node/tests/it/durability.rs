@@ -26,7 +26,7 @@ fn set(cluster: &Cluster, key: &str, value: impl Into<toml::Value>) {
     }
 }
 
-/// What the agent of a node says of its durability.
+/// The durability status that a node's agent reports.
 async fn durability(node: &Node) -> Value {
     node.http(HttpPort::Raft, "/replication/status").await["durability"].clone()
 }
@@ -42,7 +42,7 @@ async fn is(node: &Node, state: &str) {
     .await;
 }
 
-/// Makes a table on node 1 that all nodes have.
+/// Creates a table on node 1 and waits until all nodes have it.
 async fn table(cluster: &Cluster, name: &str) {
     cluster.node(1).sql(&format!("create table {name} (id bigint primary key, v text)")).await;
     cluster.all_show(&format!("select count(*) from {name}"), &["0"]).await;
@@ -95,7 +95,7 @@ async fn a_commit_of_class_quorum_is_on_the_disk_of_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_of_class_applied_is_seen_elsewhere() {
+async fn a_commit_of_class_applied_is_visible_on_another_node() {
     let cluster = quorum().await;
     table(&cluster, "seen_twice").await;
     let session = cluster.node(2).session().await;
@@ -114,7 +114,7 @@ async fn a_commit_of_class_applied_is_seen_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_chooses_its_class() {
+async fn a_session_can_set_its_durability_class() {
     let cluster = quorum().await;
     let session = cluster.node(3).session().await;
     let class = "select synapsedb.session_durability()";
@@ -132,7 +132,7 @@ async fn a_session_chooses_its_class() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commits_that_hold_nothing_for_the_peers_do_not_hang() {
+async fn commits_with_nothing_to_replicate_do_not_hang() {
     let cluster = quorum().await;
     table(&cluster, "some_rows").await;
     let node = cluster.node(1);
@@ -162,7 +162,7 @@ fn insert(node: &Node, sql: &str) -> (Arc<AtomicBool>, tokio::task::JoinHandle<(
 
 /// One cluster for both settings: node 1 blocks, node 2 degrades.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_commits_wait_or_are_degraded_and_it_is_said() {
+async fn without_a_quorum_commits_wait_or_degrade_and_the_state_is_reported() {
     let cluster = binary().lay_out(3);
     set(&cluster, "class", "quorum");
     set(&cluster, "degrade_after_ms", 1000);
@@ -203,13 +203,13 @@ async fn blocks(cluster: &Cluster) {
     assert!(node.log().contains("too few members acknowledge commits"), "{}", node.log_tail());
     assert!(!done.load(Ordering::SeqCst), "it was acknowledged without a quorum");
 
-    // A new agent must not take for acknowledged what the one before it had in its spool.
+    // A new agent must not treat the contents of its predecessor's spool as acknowledged.
     node.kill_agent();
     node.start();
     is(node, "lost").await;
     assert!(!done.load(Ordering::SeqCst), "a new agent released it");
 
-    // The server can be shut down although its standby will not confirm everything; the waiting session ends by it.
+    // The server can be shut down although its standby will not confirm everything; this ends the waiting session.
     node.shut_down_postgres(NOTICED);
     assert!(blocked.await.is_err(), "the session survived its server");
     eventually("the server is back", NOTICED, async || node.shows("select 1", &["1"]).await).await;
@@ -249,7 +249,7 @@ async fn degrades(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_peer_holds_spool_and_no_wal() {
+async fn an_unreachable_peer_causes_spool_retention_but_no_wal_retention() {
     let cluster = binary().cluster(2).await;
     table(&cluster, "much").await;
     cluster.node(2).kill_agent();
@@ -262,7 +262,7 @@ async fn a_lost_peer_holds_spool_and_no_wal() {
         node.shows(&sql, &["t"]).await
     })
     .await;
-    // Who asks for the class waits all the same.
+    // A session that requests the class still waits.
     let quorum = "set synchronous_commit = on; insert into much values (0, 'quorum')";
     let (done, task) = insert(node, quorum);
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -305,12 +305,12 @@ async fn commits_of_class_applied_that_wait_for_each_other_are_released() {
 
 /// The origin vanishes with its disk right after it acknowledged commits that only one other node has, in its spool.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acknowledged_row_survives_the_disk_of_its_origin() {
+async fn an_acknowledged_row_survives_the_loss_of_its_origins_disk() {
     let cluster = binary().lay_out(3);
     set(&cluster, "class", "quorum");
     cluster.start().await;
     table(&cluster, "precious").await;
-    // Node 2 receives and cannot apply; node 3 hears nothing.
+    // Node 2 receives but cannot apply; node 3 receives nothing.
     let lock = cluster.node(2).session().await;
     lock.rows("begin; lock table precious in access exclusive mode").await.unwrap();
     let cut = cluster.node(3).can_be_cut_off();

@@ -78,7 +78,7 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
         node.shows("show synchronous_standby_names", &["\"synapsedb publisher\""]).await
     })
     .await;
-    // The agent leaves a standby name of somebody else alone, and that standby never confirms.
+    // The agent leaves a foreign standby name unchanged, and that standby never confirms.
     node.agent_server().sql("alter system set synchronous_standby_names = 'nobody'").await;
     node.agent_server().sql("select pg_reload_conf()").await;
     eventually("commits wait", NOTICED, async || {

@@ -1,4 +1,4 @@
-//! The primary fails: its lease, what its successor has, what an operator can order, and a majority that is lost.
+//! Failure of the primary: its lease, the data of its successor, operator commands, and the loss of a majority.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub async fn cluster(configure: impl Fn(&Node)) -> Cluster {
     cluster
 }
 
-/// That of a server which the cluster does not have.
+/// The port of a server that the cluster does not have.
 fn port(cluster: &Cluster, node: u16) -> u16 {
     cluster.ports().postgres(node + 3)
 }
@@ -99,7 +99,7 @@ pub async fn make_primary(cluster: &Cluster, node: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_is_cut_off_commits_nothing_once_another_has_begun() {
+async fn a_partitioned_primary_commits_nothing_after_a_new_primary_has_taken_over() {
     let cluster = cluster(|_| {}).await;
     let old = cluster.node(1);
     if let Err(reason) = old.can_be_cut_off() {
@@ -146,7 +146,7 @@ async fn a_primary_that_cannot_decode_its_wal_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_primary_has_applied_what_a_quorum_has_and_the_last_node_recovers() {
+async fn a_new_primary_applies_all_quorum_commits_and_the_last_node_can_recover() {
     let mut cluster = cluster(|node| {
         node.configure("replication.durability.class", "quorum");
         // The new primary would otherwise terminate the sessions that hold it up.
@@ -245,7 +245,7 @@ async fn a_hung_disk_moves_the_primary_unless_paused_and_nodes_are_drained_and_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_whose_server_the_other_routers_do_not_reach_is_replaced() {
+async fn a_primary_whose_server_other_routers_cannot_reach_is_replaced() {
     if let Err(reason) = firewall::available() {
         return skip(&reason.to_string());
     }
@@ -263,7 +263,7 @@ async fn a_primary_whose_server_the_other_routers_do_not_reach_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_acknowledged() {
+async fn late_commits_of_a_former_primary_do_not_overwrite_quorum_acknowledged_rows() {
     let cluster = cluster(|node| node.configure("replication.durability.class", "quorum")).await;
     let (old, all) = (cluster.node(1), "select id || v from owned order by id");
     old.sql(
@@ -316,7 +316,7 @@ async fn what_a_former_primary_commits_late_replaces_nothing_that_a_quorum_has_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_returns_after_hours_with_what_only_it_had() {
+async fn a_former_primary_returns_after_hours_with_its_unreplicated_commits() {
     if let Err(reason) = Node::can_have_own_clock() {
         return skip(&reason);
     }
@@ -340,7 +340,7 @@ async fn a_primary_returns_after_hours_with_what_only_it_had() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
+async fn only_the_locks_held_by_clients_of_a_lost_node_are_released() {
     let cluster = cluster(|node| {
         node.configure("failover.cooldown_ms", 600_000);
         // Longer than a stall on a saturated machine.
@@ -358,7 +358,7 @@ async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
     direct.rows("select pg_advisory_lock(1)").await.unwrap();
     let (answer, (), ()) =
         tokio::join!(queued.rows(COUNT), server.sql("select pg_advisory_lock(1)"), async {
-            // While its node lives, a transaction may keep others waiting.
+            // While its node is up, a transaction may keep others waiting.
             let waiting = "select count(*) from pg_locks where waitstart < now() - interval '3 s'";
             eventually("two wait", NOTICED, async || server.shows(waiting, &["2"]).await).await;
             lost.pause_agent();
@@ -366,7 +366,7 @@ async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
             lost.resume();
             direct.rows("select pg_advisory_unlock(1)").await.unwrap();
         });
-    // It may have got the lock before it was ended.
+    // The session may have acquired the lock before it was terminated.
     assert!(answer.is_err() || queued.rows("commit").await.is_err());
     assert!(holder.rows("commit").await.is_err());
     harmless.rows("commit").await.unwrap();
@@ -375,7 +375,7 @@ async fn the_locks_of_a_lost_nodes_clients_are_given_up_and_nobody_elses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_a_router_gives_up_during_a_cut_keeps_no_rows_from_arriving() {
+async fn a_transaction_abandoned_during_a_partition_does_not_block_replication() {
     if let Err(reason) = firewall::available() {
         return skip(&reason.to_string());
     }
@@ -396,7 +396,7 @@ async fn a_transaction_that_a_router_gives_up_during_a_cut_keeps_no_rows_from_ar
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_names_the_session_whose_lock_keeps_rows_from_arriving() {
+async fn status_names_the_session_whose_lock_blocks_replication() {
     let cluster = cluster(|_| {}).await;
     let holder = cluster.node(2).session().await;
     let pid = holder
@@ -414,7 +414,7 @@ async fn status_names_the_session_whose_lock_keeps_rows_from_arriving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting() {
+async fn a_frozen_server_blocks_neither_its_sessions_nor_logins_on_its_node() {
     let cluster = cluster(|node| {
         for key in [
             "postgres.probe_timeout_ms",
@@ -423,7 +423,7 @@ async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting
         ] {
             node.configure(key, 60_000);
         }
-        // Each worker remembers roles by itself.
+        // Each worker has its own cache of roles.
         node.configure("router.workers", 1);
         node.configure("router.pool_size", 1);
     })
@@ -443,7 +443,7 @@ async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting
         assert_eq!(session.rows(COUNT).await.unwrap(), ["1"]);
         assert_eq!(router(&cluster, 1).session().await.rows(COUNT).await.unwrap(), ["2"]);
     };
-    // None of those times is waited for.
+    // None of those timeouts has to expire.
     tokio::time::timeout(Duration::from_secs(55), served).await.unwrap();
     drop(frozen);
     cluster.all_show("select v from counted where n = 1", &["2"]).await;
@@ -451,7 +451,7 @@ async fn a_frozen_server_keeps_neither_its_sessions_nor_logins_beside_it_waiting
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_without_a_majority_goes_on_writing_where_that_is_set() {
+async fn a_primary_without_a_majority_keeps_accepting_writes_if_so_configured() {
     let cluster = cluster(|node| node.configure("router.without_majority", "write")).await;
     let session = router(&cluster, 1).session().await;
     assert_eq!(session.rows(COUNT).await.unwrap(), ["1"]);
@@ -465,7 +465,7 @@ async fn a_primary_without_a_majority_goes_on_writing_where_that_is_set() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_alone_is_read_directly_and_serves_when_others_follow() {
+async fn a_node_that_starts_alone_allows_direct_reads_and_serves_once_its_peers_start() {
     let cluster = cluster(|_| {}).await;
     cluster.nodes().iter().for_each(Node::stop);
     let (alone, endpoint) = (cluster.node(1), router(&cluster, 1));

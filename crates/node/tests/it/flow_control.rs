@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::Value;
-use synapsedb_dev::{Cluster, eventually};
+use synapsedb_dev::{Cluster, Node, eventually};
 
-use crate::failover::{patient_cluster, primary, says};
+use crate::failover::{make_primary, patient_cluster, primary, says, tolerate_silence};
 use crate::{NOTICED, binary};
 
 const DELAY: &str = "synapsedb_replication_flow_control_delay_seconds";
@@ -39,6 +39,34 @@ async fn the_backlog_of_slow_peers_stays_short_or_is_reported() {
     cluster.write_endpoint().sql("create database shop").await;
     cluster.use_database("shop");
     a_procedure_raises_the_expected_failover_time(&cluster).await;
+}
+
+/// The peers apply each transaction five seconds late, however slowly the client writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_that_is_ahead_does_not_delay_writers() {
+    if let Err(reason) = Node::can_have_own_clock() {
+        return crate::skip(&reason);
+    }
+    let cluster = binary().lay_out(3);
+    cluster.nodes().iter().for_each(tolerate_silence);
+    cluster.node(1).own_clock(0);
+    cluster.start().await;
+    make_primary(&cluster, 1).await;
+    let writer = cluster.write_endpoint().session().await;
+    writer.rows("create table event (id serial primary key)").await.unwrap();
+    cluster.node(1).set_clock(5_000);
+    let write = async {
+        loop {
+            writer.rows("insert into event default values").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        () = write => {}
+        () = cluster.all_show("select count(*) >= 80 from event", &["t"]) => {}
+    }
+    let delay = longest_delay(&cluster).await;
+    assert!(delay < 0.1, "commits are delayed by {delay} s");
 }
 
 async fn longest_delay(cluster: &Cluster) -> f64 {

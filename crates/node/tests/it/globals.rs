@@ -1,4 +1,4 @@
-//! Roles and what else PostgreSQL keeps outside of DDL's event triggers are the same on all nodes.
+//! Roles and other objects that DDL event triggers do not cover are the same on all nodes.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ async fn admin(cluster: &Cluster, node: u16, sql: &str) {
     cluster.node(node).agent_server().sql(sql).await;
 }
 
-/// Waits until a role may log in everywhere, also where the router leads.
+/// Waits until a role can log in on every node and through the router.
 async fn logs_in(cluster: &Cluster, user: &str, password: &str) {
     let nodes = cluster.nodes().iter().map(|node| node.server().clone());
     for server in nodes.chain([cluster.read_endpoint(), cluster.write_endpoint()]) {
@@ -26,7 +26,7 @@ async fn logs_in(cluster: &Cluster, user: &str, password: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_lives_on_all_nodes() {
+async fn role_changes_are_replicated_to_all_nodes() {
     let cluster = shared().await;
     admin(
         &cluster,
@@ -58,9 +58,9 @@ async fn a_role_lives_on_all_nodes() {
         .await;
 }
 
-/// The role was made a moment before, in the same transaction or in another.
+/// The role was created just before, in the same transaction or in another.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_statement_arrives_before_the_role_that_it_names() {
+async fn a_role_is_replicated_before_the_statements_that_name_it() {
     let cluster = shared().await;
     admin(
         &cluster,
@@ -74,7 +74,7 @@ async fn no_statement_arrives_before_the_role_that_it_names() {
         (select nspowner::regrole from pg_namespace where nspname = 'glob_s')
         from pg_tables where tablename = 'glob_t'";
     cluster.all_show(look, &["glob_owner|t|glob_owner"]).await;
-    // Who owns what only this node has is nobody else's concern.
+    // The owner of an object that only this node has does not affect the other nodes.
     let own = "create type glob_own as (a int); alter type glob_own owner to synapsedb;
                create domain glob_own_d as int; alter domain glob_own_d owner to synapsedb;
                create function glob_own_f() returns int language sql as 'select 1';
@@ -94,9 +94,9 @@ async fn no_statement_arrives_before_the_role_that_it_names() {
     cluster.all_show("select to_regclass('glob_t') is null", &["t"]).await;
 }
 
-/// Each statement comes before an agent can have looked at the one before.
+/// Each statement runs before an agent can have processed the previous statement.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_owner_counts_at_once() {
+async fn an_ownership_change_takes_effect_immediately() {
     let cluster = shared().await;
     admin(
         &cluster,
@@ -111,7 +111,7 @@ async fn a_new_owner_counts_at_once() {
         where tablename ~ '^glob_(kept|gone)'";
     cluster.all_show(owners, &["glob_doomed glob_doomed"]).await;
     let session = cluster.node(1).agent_server().session().await;
-    // As PostgreSQL's manual removes a role: nothing that has a new owner goes with the old one.
+    // Removes a role as PostgreSQL's manual describes: no reassigned object is dropped with the old owner.
     for statement in [
         "reassign owned by glob_doomed to glob_next",
         "drop owned by glob_doomed",
@@ -125,7 +125,7 @@ async fn a_new_owner_counts_at_once() {
     cluster.all_show("select id, v from glob_kept", &["1|new"]).await;
     cluster.all_show("select enum_range(null::glob_kind)", &["{b}"]).await;
     cluster.all_show(owners, &["glob_next glob_next"]).await;
-    // What the heir loses at once is gone everywhere.
+    // An object that the new owner loses immediately is gone on all nodes.
     for statement in [
         "reset role",
         "create role glob_last",
@@ -146,9 +146,9 @@ async fn a_new_owner_counts_at_once() {
     admin(&cluster, 1, "drop table glob_kept").await;
 }
 
-/// The agent notes what it has told. A change that comes while it does so is told too.
+/// The agent records what it has published. A change that occurs meanwhile is published too.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changes_during_a_look_is_told() {
+async fn changes_made_during_a_scan_are_published() {
     let cluster = shared().await;
     let server = cluster.node(1).agent_server();
     admin(
@@ -176,7 +176,7 @@ async fn what_changes_during_a_look_is_told() {
         let looking = tokio::spawn(async move { looking.rows(&looks).await.map(drop) });
         let waits = "select count(*) from pg_stat_activity where query ~ '^/. looks' and wait_event_type = 'Lock'";
         eventually("the look waits", NOTICED, async || server.shows(waits, &["1"]).await).await;
-        // As REASSIGN OWNED does, of which no trigger tells.
+        // Like REASSIGN OWNED, which fires no trigger.
         let quiet = format!("set session_replication_role = replica; {meanwhile}");
         server.sql(&quiet).await;
         holder.rows("commit").await.unwrap();
@@ -193,7 +193,7 @@ async fn what_changes_during_a_look_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_tablespaces_and_event_triggers_are_everywhere() {
+async fn privileges_tablespaces_and_event_triggers_are_replicated() {
     let cluster = shared().await;
     admin(
         &cluster,
@@ -247,9 +247,9 @@ async fn rights_tablespaces_and_event_triggers_are_everywhere() {
         .await;
 }
 
-/// What was dropped stays so, and the later of two changes wins.
+/// A dropped role stays dropped, and the later of two changes wins.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_away_brings_nothing_back() {
+async fn a_returning_node_does_not_revert_role_changes() {
     let cluster = cluster(3).await;
     admin(&cluster, 1, "create role glob_old; create role glob_both").await;
     cluster
@@ -273,7 +273,7 @@ async fn a_node_that_was_away_brings_nothing_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_arrives_while_the_one_before_is_done_is_done_too() {
+async fn a_change_that_arrives_while_the_previous_change_is_being_applied_is_also_applied() {
     let cluster = crate::cluster(2).await;
     let (first, second) = (cluster.node(1).agent_server(), cluster.node(2).agent_server());
     let limit = "select rolconnlimit from pg_roles where rolname = 'twice'";
@@ -292,7 +292,7 @@ async fn a_change_that_arrives_while_the_one_before_is_done_is_done_too() {
         ("alter role twice connection limit 5", "alter role twice connection limit 7", "7"),
         ("drop role twice", "create role twice connection limit 9", "9"),
     ] {
-        // This session looks in the place of the agent, and is held up when it changes the role.
+        // This session scans in place of the agent, and is blocked when it changes the role.
         let (looking, holder) = (second.session().await, second.session().await);
         looking.rows("select pg_advisory_lock(7305802114)").await.unwrap();
         holder.rows("begin; lock table pg_authid in share mode").await.unwrap();
@@ -309,10 +309,10 @@ async fn a_change_that_arrives_while_the_one_before_is_done_is_done_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_that_tell_of_the_same_roles_do_not_deadlock() {
+async fn sessions_that_publish_the_same_roles_do_not_deadlock() {
     let cluster = crate::cluster(1).await;
     let (node, server) = (cluster.node(1), cluster.node(1).agent_server());
-    // It would tell of them first.
+    // Otherwise the agent would publish the roles first.
     node.kill_agent();
     let (first, second) = (server.session().await, server.session().await);
     server.sql("create role last_by_name").await;

@@ -1,4 +1,4 @@
-//! Gossip: who is alive, seen by every node.
+//! Gossip: every node's view of which nodes are alive.
 
 use serde_json::Value;
 use synapsedb_dev::shared::Exclusive;
@@ -43,7 +43,7 @@ async fn sees(cluster: &Cluster, number: u16, expected: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_agent_is_noticed_and_welcomed_back() {
+async fn a_killed_agent_is_marked_down_and_alive_again_after_its_restart() {
     let cluster = exclusive().await;
     for node in cluster.nodes() {
         sees(&cluster, node.number(), &["alive", "alive", "alive"]).await;
@@ -59,7 +59,7 @@ async fn a_dead_agent_is_noticed_and_welcomed_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_sides_of_a_cut_see_the_others_down() {
+async fn each_side_of_a_partition_marks_the_other_side_down() {
     let cluster = exclusive().await;
     if let Err(reason) = cluster.node(1).can_be_cut_off() {
         return skip(&reason);

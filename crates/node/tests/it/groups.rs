@@ -1,4 +1,4 @@
-//! Transactions that are applied as one: every row still counts as its writer's, and nobody waits for what they lock.
+//! Transactions that are applied as a group: every row is attributed to its writer, and their locks block no session.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ static CLUSTER: Shared = Shared::new();
 /// One test at a time: each stops agents for a moment.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// How often it is tried to have transactions in one group: which come together is a matter of time.
+/// The attempts to get transactions into one group, which depends on timing.
 const TRIES: i32 = 8;
 
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {
@@ -23,7 +23,7 @@ async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'stati
 async fn repeat(node: &Node, from: i32, to: i32, statement: &str) {
     let body = format!("for i in {from}..{to} loop {statement}; commit; end loop");
     node.sql(&format!("do $$ begin {body}; end $$")).await;
-    // What is written after it elsewhere is later.
+    // A subsequent write on another node has a later commit time.
     tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
@@ -49,7 +49,7 @@ async fn shows(node: &Node, sql: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_came_with_later_ones_gives_way_to_a_write_in_between() {
+async fn a_row_grouped_with_later_transactions_loses_to_an_intervening_write() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "in_between").await;
     let [origin, receiver, other] = [1, 2, 3].map(|number| cluster.node(number));
@@ -59,7 +59,7 @@ async fn a_row_that_came_with_later_ones_gives_way_to_a_write_in_between() {
         other.pause_idle_agent().await;
         let insert = "insert into in_between values (i, 'early')";
         repeat(origin, first, first + 9, insert).await;
-        // Seen by nobody of the others: as late as it commits, it is between the rows of node 1.
+        // No other node has seen this write; by its commit time, it falls between the rows of node 1.
         other.sql(&format!("insert into in_between values ({}, 'between')", first + 5)).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
         repeat(origin, first + 10, first + 19, insert).await;
@@ -79,7 +79,7 @@ async fn a_row_that_came_with_later_ones_gives_way_to_a_write_in_between() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncate_removes_of_a_group_what_it_had_seen() {
+async fn a_truncate_removes_only_the_rows_of_a_group_that_it_had_seen() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "emptied_between").await;
     let [origin, receiver, other] = [1, 2, 3].map(|number| cluster.node(number));
@@ -107,6 +107,40 @@ async fn a_truncate_removes_of_a_group_what_it_had_seen() {
         cluster.all_show("select count(*) from emptied_between", &["0"]).await;
     }
     assert!(met, "never was a row before applied together with a row behind");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_truncate_removes_the_keyless_rows_of_a_group_that_it_had_seen() {
+    const INSERT: &str = "insert into log values (i), (null)";
+    let (cluster, _turn) = cluster().await;
+    let [origin, receiver, other] = [1, 2, 3].map(|number| cluster.node(number));
+    origin.sql("create table log (id int)").await;
+    repeat(origin, -60, -1, INSERT).await;
+    cluster.all_show("select count(id) from log", &["60"]).await;
+    let mut is_grouped = false;
+    for first in (0..TRIES).map(|attempt| 100 * attempt + 1) {
+        let last = "select max(id) from log";
+        receiver.pause_agent();
+        repeat(origin, first, first + 9, INSERT).await;
+        shows(other, last, &(first + 9).to_string()).await;
+        other.pause_idle_agent().await;
+        repeat(origin, first + 10, first + 19, INSERT).await;
+        other.sql(&format!("truncate log; insert into log values ({})", -100 - first)).await;
+        receiver.resume();
+        shows(receiver, last, &(first + 19).to_string()).await;
+        is_grouped = are_together(receiver, "log", [first + 9, first + 10]).await;
+        other.resume();
+        let ends = format!("{}|{}", -100 - first, first + 19);
+        cluster.all_show("select min(id), max(id) from log", &[&ends]).await;
+        for node in cluster.nodes() {
+            let counts = node.value("select count(id), count(*) from log").await;
+            assert_eq!(counts, "11|21", "node {}", node.number());
+        }
+        if is_grouped {
+            break;
+        }
+    }
+    assert!(is_grouped, "no group contained both seen and unseen transactions");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,9 +175,9 @@ async fn a_delete_that_is_decoded_late_removes_an_older_row_of_a_group() {
     cluster.assert_equal_rows().await;
 }
 
-/// The row in question is locked by a user, for long. What came before it is seen meanwhile, and free.
+/// A user locks the row for a long time. Meanwhile, the preceding rows are visible and unlocked.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_that_meets_a_lock_lets_go_of_its_own() {
+async fn a_group_that_is_blocked_by_a_lock_releases_its_own_locks() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "locked_between").await;
     let [origin, receiver] = [1, 2].map(|number| cluster.node(number));
@@ -164,9 +198,9 @@ async fn a_group_that_meets_a_lock_lets_go_of_its_own() {
     cluster.assert_equal_rows().await;
 }
 
-/// Transactions of an origin that write the same rows again and again, and several rows each, go as one.
+/// Transactions of an origin that repeatedly write the same rows, several rows each, are applied as one group.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_group_writes_more_than_once_ends_as_at_its_origin() {
+async fn rows_written_repeatedly_in_a_group_match_the_origin() {
     let (cluster, _turn) = cluster().await;
     let [origin, receiver] = [1, 2].map(|number| cluster.node(number));
     let tables = "create table stock (id int primary key, n int not null, last int);
@@ -202,7 +236,7 @@ async fn what_a_group_writes_more_than_once_ends_as_at_its_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_string_that_is_too_long_here_is_quarantined_instead_of_truncated() {
+async fn a_string_that_is_too_long_for_the_local_column_is_quarantined_not_truncated() {
     let cluster = crate::unverified_cluster(2).await;
     let (origin, peer) = (cluster.node(1), cluster.node(2));
     origin.sql("create domain short as varchar(3); create domain nested as short").await;

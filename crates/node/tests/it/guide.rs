@@ -8,7 +8,7 @@ const ORDERS: &str =
     "create table if not exists orders (id serial primary key, user_id int references users (id),
     product_name text, amount numeric(12, 2))";
 
-/// Both sample tables on all nodes, whoever made them.
+/// Ensures that both sample tables exist on all nodes.
 async fn sample_tables(cluster: &synapsedb_dev::Cluster) {
     cluster.node(1).sql(&format!("{USERS}; {ORDERS}")).await;
     cluster
@@ -47,7 +47,7 @@ async fn rows_of_two_nodes_are_seen_on_the_third() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_made_on_one_node_takes_rows_on_all() {
+async fn a_table_created_on_one_node_accepts_rows_on_all_nodes() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -66,7 +66,7 @@ async fn a_table_made_on_one_node_takes_rows_on_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_similarity_search_of_the_guide_answers_alike() {
+async fn the_similarity_search_of_the_guide_returns_the_same_result_on_all_nodes() {
     let cluster = shared().await;
     cluster
         .node(2)
@@ -89,13 +89,13 @@ async fn the_similarity_search_of_the_guide_answers_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_over_two_tables_is_seen_whole_or_not_at_all() {
+async fn a_transaction_over_two_tables_becomes_visible_atomically() {
     let cluster = shared().await;
     let tables = "create table whole_users (id bigint primary key, name text);
                   create table whole_orders (id bigint primary key, user_id bigint, amount numeric)";
     cluster.node(1).sql(tables).await;
     cluster.all_show("select to_regclass('whole_orders') is not null", &["t"]).await;
-    // One statement is one snapshot: it sees a replicated transaction whole or it sees a fault.
+    // One statement uses one snapshot, so a partially visible transaction is a fault.
     let torn = "select (select count(*) from whole_users), (select count(*) from whole_orders)";
     let watchers: Vec<_> = [2, 3]
         .into_iter()
@@ -131,7 +131,7 @@ async fn a_transaction_over_two_tables_is_seen_whole_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_rolled_back_is_nowhere() {
+async fn rolled_back_rows_are_not_replicated() {
     let cluster = shared().await;
     cluster.node(1).sql("create table rolled (id int primary key)").await;
     let session = cluster.node(1).session().await;
@@ -161,7 +161,7 @@ async fn the_twelve_checks_of_the_guide_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn distances_without_pgvector_are_those_of_pgvector() {
+async fn built_in_distance_functions_match_pgvector() {
     let cluster = shared().await;
     let node = cluster.node(1);
     if node.value("select count(*) from pg_extension where extname = 'vector'").await == "0" {
@@ -195,7 +195,7 @@ async fn distances_without_pgvector_are_those_of_pgvector() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_streams_between_the_nodes_are_seen_as_subscriptions() {
+async fn replication_streams_are_listed_as_subscriptions() {
     let cluster = shared().await;
     for node in cluster.nodes() {
         let others = cluster.nodes().iter().map(|other| other.number());

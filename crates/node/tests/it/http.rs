@@ -9,7 +9,7 @@ const PORTS: [HttpPort; 4] =
     [HttpPort::Raft, HttpPort::Gossip, HttpPort::Deadlock, HttpPort::Backup];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_port_tells_health_readiness_status_and_metrics() {
+async fn every_port_serves_health_readiness_status_and_metrics() {
     let cluster = shared().await;
     for node in cluster.nodes() {
         for port in PORTS {
@@ -30,7 +30,7 @@ async fn every_port_tells_health_readiness_status_and_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_description_names_every_route_that_answers() {
+async fn the_openapi_document_describes_the_served_routes() {
     let cluster = shared().await;
     let node = cluster.node(1);
     let document = node.http(HttpPort::Raft, "/openapi.json").await;
@@ -55,7 +55,7 @@ async fn the_description_names_every_route_that_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_path_is_a_json_error() {
+async fn an_unknown_path_returns_a_json_error() {
     let cluster = shared().await;
     let (status, text) = cluster.node(1).try_http(HttpPort::Raft, "/no/such/path").await.unwrap();
     let body: Value = serde_json::from_str(&text).unwrap();
@@ -64,12 +64,12 @@ async fn an_unknown_path_is_a_json_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_web_page_of_somebody_else_cannot_begin_a_repair() {
+async fn a_cross_site_form_cannot_start_a_repair() {
     let cluster = shared().await;
     for path in ["/replication/verify", "/replication/quarantine/1/skip"] {
         let url = cluster.node(1).url(HttpPort::Raft, path);
         let answer = tokio::task::spawn_blocking(move || {
-            // What a form can send without being asked: no JSON by its type.
+            // A form can send this without a preflight request, because its content type is not JSON.
             let client = synapsedb_dev::http::client();
             let request = client.post(url).header("content-type", "text/plain").body("{}");
             request.send().unwrap().status().as_u16()

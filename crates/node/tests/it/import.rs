@@ -41,7 +41,7 @@ async fn write_orders(source: Server) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_under_load_moves_in_while_a_node_is_down_and_the_primary_changes() {
+async fn a_database_under_load_is_imported_while_a_node_is_down_and_the_primary_changes() {
     let (cluster, postgres) = (failover::patient_cluster().await, source().await);
     let (source, url) = (postgres.server(), postgres.server().url());
     failover::make_primary(&cluster, 1).await;

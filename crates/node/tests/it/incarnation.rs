@@ -1,4 +1,4 @@
-//! What belongs to a life of a node: older copies and clones are refused, and a dead origin's last commits reach all.
+//! Node incarnations: older copies and clones are refused, and a failed origin's last commits reach all nodes.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -34,8 +34,8 @@ async fn as_before(other: &Node) {
     .await;
 }
 
-/// The directory that is there now is refused for this reason. Raft may have given it entries before that, on which the
-/// others count from then on: the newer directory gets them too.
+/// Asserts that the current directory is refused for this reason. Raft may have sent it entries before that, on which
+/// the other nodes then rely, so the newer directory gets them too.
 fn refuses(node: &Node, new: &Path, reason: &str) {
     let log = node.refuses_to_start(REFUSED);
     assert!(log.contains(reason), "{log}");
@@ -55,7 +55,7 @@ async fn write(node: &Node, from: u32, to: u32) {
 /// Writes until the WAL of a node that starts from 100 rows is past `end`, where another server of its number was when
 /// it was about to stop.
 async fn past(node: &Node, end: &str) {
-    // What it has still written then.
+    // Allows for what that server wrote afterwards.
     const STOPPING: u32 = 1 << 20;
     let passed = format!("select pg_current_wal_insert_lsn() - '{end}' > {STOPPING}");
     for batch in 1.. {
@@ -73,7 +73,7 @@ async fn with_table(nodes: u16) -> Cluster {
     cluster
 }
 
-/// Waits until node 2 says why it does not publish.
+/// Waits until node 2 reports why it does not publish.
 async fn waits_for_peers(node: &Node) {
     eventually("it waits for its peers and says so", NOTICED, async || {
         let (_, text) = node
@@ -89,8 +89,8 @@ async fn waits_for_peers(node: &Node) {
     .await;
 }
 
-/// An older spool is made good where the slot still reads what it lacks; where it does not, it is refused.
-/// Returns the new end of the node's WAL if the node has resumed replication.
+/// An older spool is completed if the slot can still read the missing changes, and is refused otherwise. Returns the
+/// new end of the node's WAL if the node has resumed replication.
 async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) -> Option<String> {
     let node = cluster.node(1);
     mix(new, old, "spool", node);
@@ -102,16 +102,16 @@ async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) -> Option<String
     .await;
     let rows = "select count(*), count(distinct id) from lived";
     if node.ended().is_some() {
-        // PostgreSQL 17 and later take a slot to the disk when they stop: then it has nothing left of what is lacking.
+        // PostgreSQL 17 and later flush a slot at shutdown, so the slot no longer has the missing changes.
         node.kill_agent();
         for other in [2, 3].map(|other| cluster.node(other)) {
             other.shows(rows, &["200|200"]).await.unwrap();
         }
-        // Raft may have given it entries before it ended.
+        // Raft may have sent it entries before it exited.
         replace(&node.folder().join("raft"), &new.join("raft"));
         None
     } else {
-        // It has gone on, and is the real one from now on.
+        // This copy has resumed, and is the real node from now on.
         cluster.all_show(rows, &["200|200"]).await;
         let end = node.value("select pg_current_wal_insert_lsn()").await;
         node.stop();
@@ -137,15 +137,15 @@ async fn a_directory_rolled_back_to_an_older_copy_is_refused() {
     node.stop();
     std::fs::rename(node.folder(), &new).unwrap();
 
-    // All of it, as a snapshot would bring it back.
+    // The entire directory, as a snapshot would restore it.
     copy(&old, node.folder());
     refuses(node, &new, "it was restored from an older copy");
-    // Parts of it.
+    // Parts of the directory.
     mix(&new, &old, "pgdata", node);
     refuses(node, &new, "the server was replaced by an older copy");
     let end = older_spool(&cluster, &new, &old).await.unwrap_or(end);
 
-    // All of it again; nobody is there to ask, and the server goes its own way, past what the peers have.
+    // The entire directory again; no peer is available to query, and the server diverges past the peers' position.
     cluster.node(2).stop();
     cluster.node(3).stop();
     replace(&old, node.folder());
@@ -161,11 +161,11 @@ async fn a_directory_rolled_back_to_an_older_copy_is_refused() {
     assert!(node.log().contains("which has diverged since"), "{}", node.log_tail());
     node.kill_agent();
 
-    // The others are as they were, and the real one goes on where it was.
+    // The other nodes are unchanged, and the real node resumes where it stopped.
     for other in [2, 3].map(|other| cluster.node(other)) {
         as_before(other).await;
     }
-    // The copy has voted meanwhile: with the Raft log of before, the real one would not be let in.
+    // The copy has voted meanwhile, so the real node would not be admitted with its earlier Raft log.
     replace(&node.folder().join("raft"), &new.join("raft"));
     replace(&new, node.folder());
     node.start();
@@ -180,7 +180,7 @@ async fn a_clone_under_the_same_number_is_refused() {
     let cluster = with_table(3).await;
     write(cluster.node(2), 1, 50).await;
     cluster.all_show("select count(*) from lived", &["50"]).await;
-    // A copy of the whole directory, with its own places and ports.
+    // A copy of the entire directory, with its own paths and ports.
     let clone = cluster.data().join("clone");
     cluster.node(2).stop();
     copy(cluster.node(2).folder(), &clone);
@@ -220,7 +220,7 @@ async fn a_clone_under_the_same_number_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_origins_last_commits_reach_everybody() {
+async fn the_last_commits_of_a_failed_origin_reach_all_nodes() {
     let cluster = with_table(3).await;
     if let Err(reason) = cluster.node(1).can_be_cut_off() {
         return skip(&reason);
@@ -243,14 +243,14 @@ async fn a_dead_origins_last_commits_reach_everybody() {
     })
     .await;
     drop(cut);
-    // The dead one comes back, and nobody has anything twice.
+    // The failed node returns, and no node has duplicate rows.
     cluster.start().await;
     write(cluster.node(1), 501, 510).await;
     cluster.all_show("select count(*), count(distinct id) from lived", &["510|510"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_link_is_gone_around() {
+async fn changes_are_relayed_around_a_broken_link() {
     let cluster = with_table(3).await;
     if let Err(reason) = cluster.node(1).can_be_cut_off() {
         return skip(&reason);

@@ -1,9 +1,10 @@
 //! The installation of the internal schema, and its direct writes to system catalogs.
 
+use synapsedb_dev::postgres::programs;
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::bad_input::only_here;
-use crate::{NOTICED, cluster, dumps};
+use crate::{NOTICED, cluster, dumps, skip};
 
 /// Changes whenever a row of these catalogs is written.
 const CATALOG_VERSIONS: &str = "select count(*), sum(xmin::text::bigint) from (
@@ -135,4 +136,17 @@ async fn catalog_writes_work_on_this_major_version() {
     assert!(!is_dumped());
     server.sql(include_str!("../../../replica/src/catalog_writes/reveal.sql")).await;
     assert!(is_dumped());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn installed_routines_pass_plpgsql_check() {
+    if !programs(None).unwrap().join("../lib/plpgsql_check.so").exists() {
+        return skip("plpgsql_check is not installed");
+    }
+    let cluster = cluster(1).await;
+    let node = cluster.node(1);
+    let server = node.agent_server();
+    node.kill_agent();
+    let errors = server.session().await.rows(include_str!("plpgsql_check.sql")).await.unwrap();
+    assert_eq!(errors, Vec::<String>::new());
 }

@@ -1,6 +1,7 @@
-//! Nodes join a cluster under load, are given new data, and leave it: nobody pauses, nothing is lost or doubled.
+//! Nodes join, are reseeded and leave under load: no writer pauses, and no row is lost or duplicated.
 
 use std::io::Write as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,16 +12,16 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually, postgres};
 
 use crate::{NOTICED, agent, binary, cluster};
 
-/// How long a node may take to catch up and take part.
+/// How long a node may take to catch up and become active.
 const CAUGHT_UP: Duration = Duration::from_secs(180);
 
-/// Waits until everybody knows that a node takes part, and all are ready.
+/// Waits until all nodes know that a node is active, and all are ready.
 pub(crate) async fn takes_part(cluster: &Cluster, number: u16) {
     is_known(cluster, number).await;
     cluster.wait_ready().await;
 }
 
-/// Waits until everybody knows that a node takes part.
+/// Waits until all nodes know that a node is active.
 async fn is_known(cluster: &Cluster, number: u16) {
     eventually(&format!("node {number} takes part"), CAUGHT_UP, async || {
         for node in cluster.nodes() {
@@ -45,7 +46,7 @@ async fn is_known(cluster: &Cluster, number: u16) {
     .await;
 }
 
-/// The commit times and the writers of the rows of a table, as a node knows them; `node` is who wrote locally.
+/// The commit times and the writers of a table's rows, as a node knows them; `node` is the writer of local rows.
 async fn versions(node: &Node, table: &str) -> Vec<String> {
     let sql = format!(
         "select t.id, v.\"timestamp\", coalesce(o.roname,
@@ -70,7 +71,7 @@ async fn a_third_and_a_fourth_node_join_under_load() {
     cluster.join(None);
     takes_part(&cluster, 3).await;
     cluster.node(3).sql("insert into joined (by) select 3 from generate_series(1, 50)").await;
-    // The node to be copied says nothing for a moment, as on a full machine: that is waited for.
+    // The source node is briefly unresponsive, as on an overloaded machine; the join waits for it.
     cluster.node(3).pause_agent();
     let wake = format!("sleep 2; kill -CONT {}", cluster.node(3).agent_pid().unwrap());
     let mut waking = std::process::Command::new("sh").args(["-c", &wake]).spawn().unwrap();
@@ -89,7 +90,7 @@ async fn a_third_and_a_fourth_node_join_under_load() {
     }
     let listed = cluster.command(&["node", "ls"]);
     assert_eq!(listed.lines().filter(|line| line.contains("active")).count(), 4, "{listed}");
-    // From cold, with what the configuration of the first nodes does not know.
+    // A cold start, although the configuration of the first nodes does not list the new nodes.
     cluster.stop();
     cluster.start().await;
     cluster.node(4).sql("insert into joined (by) values (4)").await;
@@ -135,7 +136,7 @@ async fn an_unfinished_join_blocks_neither_a_restart_nor_a_restore_nor_later_joi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_that_was_killed_is_finished_by_the_next() {
+async fn a_killed_join_is_completed_by_the_next_join() {
     let mut cluster = cluster(2).await;
     cluster.node(1).sql("create table halfway (id int primary key)").await;
     cluster.all_show("select count(*) from halfway", &["0"]).await;
@@ -171,13 +172,13 @@ async fn a_copy_keeps_the_versions_of_all_rows() {
     assert_eq!(versions(cluster.node(2), "versioned").await, expected);
     assert!(expected[4].ends_with("synapsedb_1_1"), "{expected:?}");
     assert!(expected[10].ends_with("synapsedb_3_1"), "{expected:?}");
-    // To a later write of node 3 gives way what came with the copy, and not what node 3 wrote itself.
+    // A row that came with the copy loses to a later write of node 3; a row that node 3 wrote itself does not.
     assert_eq!(writer(three, 3).await, "no origin, node 1", "written before the copy");
     assert_eq!(writer(three, 10).await, "an origin", "applied here");
     assert_eq!(writer(three, 11).await, "no origin, node 3", "of node 3 itself");
 }
 
-/// Who wrote the row with this key, as it is told when a place is looked at again at node 3.
+/// The writer of the row with this key, as reported when node 3 rechecks the row.
 async fn writer(node: &Node, id: u32) -> String {
     let without_origin = "(select coalesce((select i.node from synapsedb.inherited i
         where age(t.xmin) > age((i.before_xid::text::numeric % 4294967296)::text::xid)
@@ -226,7 +227,7 @@ async fn a_node_whose_spool_is_lost_is_reseeded() {
     cluster.assert_equal_rows().await;
     let status = node.http(HttpPort::Raft, "/replication/status").await;
     assert_eq!(status["incarnation"], 2, "{status}");
-    // And on it goes after a restart, from the same place.
+    // After a restart, the node resumes from the same position.
     node.stop();
     node.start();
     cluster.wait_ready().await;
@@ -234,7 +235,7 @@ async fn a_node_whose_spool_is_lost_is_reseeded() {
     cluster.all_show("select count(*), count(distinct id) from seeded", &["411|411"]).await;
 }
 
-/// Keeps a node from applying what node 1 writes behind its next row of the table `gate`.
+/// Keeps a node from applying what node 1 writes after its next row of the table `gate`.
 async fn hold_back(node: &Node) -> Session {
     let session = node.session().await;
     session.rows("begin").await.unwrap();
@@ -242,8 +243,8 @@ async fn hold_back(node: &Node) -> Session {
     session
 }
 
-/// The rows that were written concurrently, as every node must show them in the end: of everything that node 1 wrote
-/// first and that arrives late nothing is left.
+/// Checks the final state of the concurrently written rows on a node: none of node 1's earlier writes that arrive late
+/// may remain.
 async fn remembers(node: &Node) {
     let late = format!("node {} applies what is late", node.number());
     eventually(&late, NOTICED, async || node.shows("select id from gate", &["1"]).await).await;
@@ -252,9 +253,9 @@ async fn remembers(node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_remembers_deletes_and_unique_values() {
+async fn a_copy_retains_the_history_of_deletes_and_unique_values() {
     let mut cluster = binary().lay_out(3);
-    // A node is not ready where nothing of another arrives; here that is held back for a while.
+    // A node is unready if nothing arrives from a peer, and this test holds changes back for a while.
     let patient = |node: &Node| node.configure("replication.probe_interval_ms", 60_000);
     cluster.nodes().iter().for_each(patient);
     cluster.start().await;
@@ -271,7 +272,7 @@ async fn a_copy_remembers_deletes_and_unique_values() {
     cluster.node(1).sql("insert into gate values (1)").await;
     cluster.node(1).sql("update remembered set v = 'late' where id in (1, 2)").await;
     cluster.node(1).sql("insert into remembered values (10, 'late', 'taken')").await;
-    // Later than all of that, and unseen by it; node 2 lets the unique value go again.
+    // These writes are concurrent with all of those, and later; node 2 releases the unique value again.
     cluster.node(2).sql("delete from remembered where id = 1").await;
     cluster.node(2).sql("insert into remembered values (20, 'two', 'taken')").await;
     cluster.node(2).sql("update remembered set u = 'free' where id = 20").await;
@@ -283,7 +284,7 @@ async fn a_copy_remembers_deletes_and_unique_values() {
         cluster.node(3).shows(rows, &["3", "20"]).await
     })
     .await;
-    // Another life of the node that deleted one of the rows: it applies what is late after its copy.
+    // A new incarnation of the node that deleted one of the rows applies the late changes after its copy.
     cluster.node(3).stop();
     cluster.command(&["node", "reseed", "3", "--yes", "--source", "2", "--timeout", "120"]);
     cluster.node(3).start();
@@ -293,8 +294,8 @@ async fn a_copy_remembers_deletes_and_unique_values() {
     cluster.join_with(Some(2), patient);
     is_known(&cluster, 4).await;
     remembers(cluster.node(4)).await;
-    // The node that both were copied from reads what it remembers of the life that has ended from its disk. Nobody
-    // takes it for an older copy, though it has committed nothing since.
+    // The source of both copies reads the history of the ended incarnation from its disk. No node mistakes it for an
+    // older copy, although it has committed nothing since.
     drop(held);
     cluster.node(2).stop();
     cluster.node(2).start();
@@ -309,7 +310,7 @@ async fn a_copy_remembers_deletes_and_unique_values() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     let cluster = cluster(2).await;
-    // No column shows what the first two gave.
+    // No column contains the values that the first two sequences returned.
     let tables = "create sequence ticket; create sequence short as integer maxvalue 1000000;
         create table drawn (id int primary key)";
     cluster.node(1).sql(tables).await;
@@ -326,7 +327,7 @@ async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     cluster.all_show("select count(*) from drawn", &["1"]).await;
     cluster.node(2).stop();
     std::fs::remove_dir_all(cluster.node(2).folder().join("spool")).unwrap();
-    // Nobody leads: the command votes for the node whose data it replaces, if it can.
+    // There is no leader: the command votes for the node whose data it replaces, if it can.
     let reseed = ["node", "reseed", "2", "--yes", "--timeout", "120"];
     let (raft, away) = (cluster.node(2).folder().join("raft"), cluster.data().join("raft-2"));
     std::fs::rename(&raft, &away).unwrap();
@@ -342,7 +343,7 @@ async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     let (again, short_again) = (next("ticket").await, next("short").await);
     assert!(again > ticket, "{again} after {ticket}");
     assert!(short_again > short, "{short_again} after {short}");
-    // Its old server knows nothing any more: what it may have given is skipped.
+    // Its old server's state is lost, so any values that it may have returned are skipped.
     let ticket = draw("ticket").await;
     cluster.node(2).sql("insert into drawn values (2)").await;
     cluster.all_show("select count(*) from drawn", &["2"]).await;
@@ -359,7 +360,54 @@ async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     cluster.assert_equal_rows().await;
 }
 
-/// Whoever goes on with the server alone needs nothing of what the cluster had in it.
+/// Two nodes whose servers have 1 MB WAL segments.
+async fn cluster_with_small_segments() -> Cluster {
+    let (cluster, real) = (binary().lay_out(2), postgres::programs(None).unwrap());
+    let bin_dir = cluster.data().join("bin");
+    std::fs::create_dir(&bin_dir).unwrap();
+    for program in real.read_dir().unwrap().flatten().filter(|entry| entry.file_name() != "initdb")
+    {
+        symlink(program.path(), bin_dir.join(program.file_name())).unwrap();
+    }
+    let (initdb, real) = (bin_dir.join("initdb"), real.display());
+    let script = format!("#!/bin/sh\nexec '{real}/initdb' --no-sync --wal-segsize=1 \"$@\"\n");
+    std::fs::write(&initdb, script).unwrap();
+    std::fs::set_permissions(&initdb, std::fs::Permissions::from_mode(0o755)).unwrap();
+    for node in cluster.nodes() {
+        node.configure("postgres.bin_dir", bin_dir.to_str().unwrap());
+    }
+    cluster.start().await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_replicate_after_a_reseed_and_a_join_with_small_wal_segments() {
+    const POSITION: &str = "select pg_current_wal_lsn() - '0/0'";
+    let position = async |node: &Node| node.value(POSITION).await.parse::<u64>().unwrap();
+    let mut cluster = cluster_with_small_segments().await;
+    let node = cluster.node(2);
+    node.sql("create table small (id int primary key)").await;
+    let advance = "select pg_logical_emit_message(false, 'padding', ''), pg_switch_wal() from generate_series(1, 48)";
+    node.agent_server().sql(advance).await;
+    let used = position(node).await;
+    node.sql("insert into small values (0)").await;
+    cluster.all_show("table small", &["0"]).await;
+    node.stop();
+    cluster.command(&["node", "reseed", "2", "--yes", "--timeout", "120"]);
+    assert!(position(cluster.node(1)).await < used, "the copy's WAL did not have to be advanced");
+    node.start();
+    takes_part(&cluster, 2).await;
+    assert!(position(node).await > used, "the node reuses WAL positions");
+    cluster.join(Some(2));
+    takes_part(&cluster, 3).await;
+    for node in cluster.nodes() {
+        assert_eq!(node.value("show wal_segment_size").await, "1MB");
+        node.sql(&format!("insert into small values ({})", node.number())).await;
+    }
+    cluster.all_show("select id from small order by id", &["0", "1", "2", "3"]).await;
+}
+
+/// A server that continues standalone needs none of the cluster's objects.
 fn drops_what_is_left_of_the_cluster(pgdata: &Path) {
     let program = postgres::programs(None).unwrap().join("postgres");
     let mut command = postgres::as_user(&program);
@@ -377,14 +425,14 @@ fn drops_what_is_left_of_the_cluster(pgdata: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_parts_for_good() {
+async fn a_node_is_removed_permanently() {
     let mut cluster = cluster(3).await;
     cluster.node(1).sql("create table parted (id serial primary key, by int)").await;
     cluster.all_show("select count(*) from parted", &["0"]).await;
     cluster.node(3).sql("insert into parted (by) select 3 from generate_series(1, 500)").await;
     cluster.node(1).sql("create table last_words (id serial primary key)").await;
     cluster.all_show("select count(*) from last_words", &["0"]).await;
-    // Somebody goes on writing there by a connection of his own.
+    // A client keeps writing there through a direct connection.
     let writer = cluster.node(3).session().await;
     let writing = tokio::spawn(async move {
         while writer.batch_execute("insert into last_words default values").await.is_ok() {}
@@ -399,7 +447,7 @@ async fn a_node_parts_for_good() {
     })
     .await;
     let folder = parted.folder().to_owned();
-    // Its server waits for nobody and keeps nothing for anybody, should it go on alone.
+    // Its server neither waits for peers nor retains data for them, in case it continues standalone.
     let settings = std::fs::read_to_string(folder.join("pgdata/postgresql.auto.conf")).unwrap();
     assert!(!settings.contains("synchronous"), "{settings}");
     let slots = std::fs::read_dir(folder.join("pgdata/pg_replslot")).unwrap().count();
@@ -420,7 +468,7 @@ async fn a_node_parts_for_good() {
     }
     assert!(folder.join("pgdata").exists(), "what it had is left where it was");
     cluster.assert_equal_rows().await;
-    // What it wrote keeps nobody from forgetting what all have seen.
+    // Its writes keep no node from pruning the history that all nodes have seen.
     cluster.node(1).sql("delete from parted").await;
     for node in cluster.nodes() {
         eventually("it forgets what all have seen", NOTICED, async || {
@@ -431,7 +479,7 @@ async fn a_node_parts_for_good() {
         let origins = "select roname from pg_replication_origin where roname like 'synapsedb_3%'";
         eventually("its origin is dropped", NOTICED, async || node.shows(origins, &[]).await).await;
     }
-    // Those that start anew, and those that join, do not wait for it.
+    // Nodes that restart or join do not wait for the removed node.
     cluster.node(1).stop();
     cluster.node(1).start();
     cluster.wait_ready().await;
@@ -441,13 +489,13 @@ async fn a_node_parts_for_good() {
         node.sql(&format!("insert into parted (by) values ({})", node.number())).await;
     }
     cluster.all_show("select by from parted order by by", &["1", "2", "4"]).await;
-    // Its number is not given again.
+    // Its number is not reused.
     let listed = cluster.command(&["node", "ls"]);
     assert!(listed.lines().any(|line| line.contains("removed")), "{listed}");
     is_restored_without_its_founder(&mut cluster).await;
 }
 
-/// A restore brings back those that are members now.
+/// A restore brings back the current members.
 async fn is_restored_without_its_founder(cluster: &mut Cluster) {
     cluster.command(&["node", "part", "1", "--timeout", "60"]);
     cluster.forget(1);

@@ -1,10 +1,10 @@
-//! What workers of a lane left in earlier releases: progress under replication origins of their own, and settings.
+//! What apply workers of earlier releases left behind: progress in their own replication origins, and settings.
 
 use synapsedb_dev::{Node, eventually};
 
 use crate::{NOTICED, agent, binary};
 
-/// How far the lane of node 1 has been applied, by its own origin.
+/// How far the stream of node 1 has been applied, according to its own replication origin.
 async fn progress(node: &Node) -> String {
     let own = "select remote_lsn from pg_replication_origin_status where external_id ~ '^synapsedb_1_[0-9]+$'";
     agent(node).value(own).await
@@ -28,16 +28,16 @@ async fn leave_to_a_worker(node: &Node, lane: &str) {
         set.map(|_| ()).map_err(|error| format!("{error:#}"))
     })
     .await;
-    // Else a crash takes it back.
+    // Otherwise a crash would undo it.
     agent(node).sql("checkpoint").await;
     assert_eq!(progress(node).await, lane);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lane_goes_on_behind_what_workers_have_applied() {
+async fn a_stream_resumes_after_the_transactions_that_parallel_workers_applied() {
     let cluster = binary().cluster(2).await;
     let (one, two) = (cluster.node(1), cluster.node(2));
-    // Without a key, what is applied twice is there twice.
+    // Without a key, a row that is applied twice appears twice.
     one.sql("create table said (n int); insert into said values (0)").await;
     cluster.all_show("select count(*) from said", &["1"]).await;
     let mut written = 0;

@@ -11,7 +11,7 @@ use crate::{binary, cluster};
 const AGENT_BYTES_MAX: u64 = 256 << 20;
 /// Rows of the large transaction; the benchmark takes a million.
 const ROWS: u32 = 200_000;
-/// Rows of one that takes long enough to be caught in the middle.
+/// Rows of a transaction that takes long enough to be interrupted in transfer.
 const ROWS_THAT_COME: u32 = 60_000;
 
 static CLUSTER: Shared = Shared::new();
@@ -21,7 +21,7 @@ async fn exclusive() -> Exclusive {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_transaction_needs_little_memory_and_is_seen_whole() {
+async fn a_large_transaction_needs_little_memory_and_becomes_visible_atomically() {
     let cluster = cluster(3).await;
     cluster
         .node(1)
@@ -65,8 +65,8 @@ async fn a_large_transaction_needs_little_memory_and_is_seen_whole() {
     }
 }
 
-/// As `pgbench --initialize` and most loads of whole tables do it, into a table that is empty and into one that is not:
-/// no row of them needs a look of its own.
+/// A truncate followed by a load, as in `pgbench --initialize` and most full-table loads, into an empty and a non-empty
+/// table. No row needs an individual check.
 async fn a_load_that_empties_its_table_first(cluster: &Cluster) {
     let slowly = async |number| {
         cluster.node(number).metric("synapsedb_replication_slow_transactions_total", "").await
@@ -103,7 +103,7 @@ async fn begun(cluster: &Cluster, table: &str, last: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_transaction_is_applied_while_it_comes() {
+async fn a_large_transaction_is_applied_while_it_is_being_received() {
     // Without streaming, the transaction reaches the spool only as fast as the server decodes it.
     let cluster = binary().lay_out(3);
     cluster.node(1).configure("replication.streaming_threshold_bytes", 0);
@@ -138,7 +138,7 @@ async fn a_large_transaction_is_applied_while_it_comes() {
     }
     assert_eq!(was_early, [true; 2]);
 
-    // Nothing more comes: its locks are given back, and it is applied when the rest is there.
+    // No more data arrives, so its locks are released; it is applied once the rest has arrived.
     for attempt in 1.. {
         let before = rows;
         rows = insert(rows).await;
@@ -159,7 +159,7 @@ async fn a_large_transaction_is_applied_while_it_comes() {
         assert!(attempt < ATTEMPTS, "every transaction arrived before the agent was paused");
     }
 
-    // What is undone at the origin comes again.
+    // A transfer that is aborted at the origin is repeated.
     rows = insert(rows).await;
     begun(&cluster, "comes", rows - 1).await;
     cluster.node(1).kill_agent();
@@ -170,12 +170,12 @@ async fn a_large_transaction_is_applied_while_it_comes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn conflicts_are_found_in_a_transaction_that_still_comes() {
+async fn conflicts_are_detected_in_a_transaction_that_is_still_being_received() {
     let cluster = exclusive().await;
     cluster.node(1).sql("create table comes_across (id int primary key, text text)").await;
     cluster.node(1).sql("insert into comes_across values (1, 'old'), (2, 'old')").await;
     cluster.all_show("select count(*) from comes_across", &["2"]).await;
-    // The rows are in the way of each other, or only what is remembered of one that was deleted tells.
+    // The rows conflict directly, or only the history of a deleted row reveals the conflict.
     let insert = "insert into comes_across select n, 'one' || repeat(md5(n::text), 20) from generate_series(2, 1500) n";
     let deleted = "delete from comes_across where id = 2";
     concurrently(
@@ -217,14 +217,14 @@ async fn a_large_transaction_survives_a_kill_of_the_agent_that_applies_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_transaction_is_put_together_in_the_memory_that_the_stream_asks_for() {
+async fn a_large_transaction_is_decoded_within_the_memory_limit_that_the_stream_sets() {
     let cluster = exclusive().await;
     let (node, server) = (cluster.node(1), cluster.node(1).agent_server());
     node.sql("create table large_decoded (id bigint primary key, text text)").await;
     cluster.all_show("select count(*) from large_decoded", &["0"]).await;
     // The transactions of earlier tests have been decoded, and may have spilled.
     server.sql("select pg_stat_reset_replication_slot(null)").await;
-    // The stream's own setting stands above the server's.
+    // The stream's own setting overrides the server's.
     server.sql("alter system set logical_decoding_work_mem = '64kB'").await;
     server.sql("select pg_reload_conf()").await;
     let insert = "insert into large_decoded select n, md5(n::text) from generate_series(1, 5000) n";

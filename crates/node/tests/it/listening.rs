@@ -1,5 +1,5 @@
-//! LISTEN through the shared listeners of three nodes: a notification is heard on the node where it was sent, what is
-//! lost is told, and operators and DROP DATABASE are not held up.
+//! LISTEN through the shared listeners of three nodes: a notification is delivered on the node where it was sent, a
+//! loss is reported, and neither operators nor DROP DATABASE are blocked.
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::{Cluster, Node, eventually};
@@ -8,7 +8,7 @@ use crate::routed::{Way, database, routed};
 use crate::router_transparency::wire::Wire;
 use crate::{NOTICED, binary, cluster, shared};
 
-/// A client that listens, by the protocol itself: what comes unasked is read, too.
+/// A listening client that uses the wire protocol directly, so that it also reads asynchronous messages.
 async fn listening(server: &Server, channel: &str) -> Wire {
     let mut wire = Wire::login(server, &[]).await.0;
     assert_eq!(wire.query(&format!("listen {channel}")).await, ["C LISTEN", "Z I"]);
@@ -21,12 +21,12 @@ async fn value(wire: &mut Wire, sql: &str) -> String {
     row.unwrap_or_else(|| panic!("{sql}: {said:?}")).to_owned()
 }
 
-/// What it hears next.
+/// The next notification that the client receives.
 async fn next(wire: &mut Wire) -> String {
     wire.until(b'A').await.pop().unwrap()
 }
 
-/// The node at which a session is.
+/// The node that serves a session.
 async fn node_of<'a>(cluster: &'a Cluster, wire: &mut Wire) -> &'a Node {
     let port = value(wire, "select current_setting('port')").await;
     let found = cluster.nodes().iter().find(|node| node.server().port.to_string() == port);
@@ -34,7 +34,7 @@ async fn node_of<'a>(cluster: &'a Cluster, wire: &mut Wire) -> &'a Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_notification_is_heard_on_the_node_where_it_was_sent() {
+async fn a_notification_is_delivered_on_the_node_where_it_was_sent() {
     let cluster = shared().await;
     cluster.node(1).sql("create table heard (id int primary key)").await;
     cluster.all_show("select count(*) from heard", &["0"]).await;
@@ -52,7 +52,7 @@ async fn a_notification_is_heard_on_the_node_where_it_was_sent() {
     let primary = node_of(&cluster, &mut writer).await.number();
     let mut id = 0;
     for (which, client) in clients.iter_mut().enumerate() {
-        // Whoever reads with a listener reads where it listens, also with `eventual`.
+        // A listening client reads on the node where it listens, even with `eventual`.
         let here = match which {
             0 | 1 => primary,
             _ => node_of(&cluster, client).await.number(),
@@ -60,7 +60,7 @@ async fn a_notification_is_heard_on_the_node_where_it_was_sent() {
         for _ in 0..10 * usize::from(which > 1) {
             assert_eq!(node_of(&cluster, client).await.number(), here);
         }
-        // First on the others, with a row that comes here: the row does, the notification does not.
+        // First notify on the other nodes, together with a row: the row is replicated here, the notification is not.
         let others = cluster.nodes().iter().filter(|node| node.number() != here);
         for node in others {
             id += 1;
@@ -87,7 +87,7 @@ async fn a_notification_is_heard_on_the_node_where_it_was_sent() {
     }
 }
 
-/// That a session has ended: what it was told last, if anything.
+/// Waits for the end of a session, and returns its fatal error, if any.
 async fn end(wire: &mut Wire) -> Option<String> {
     let said = wire.answer(usize::MAX).await;
     assert_eq!(said.last().map(String::as_str), Some("the end"), "{said:?}");
@@ -98,8 +98,8 @@ async fn end(wire: &mut Wire) -> Option<String> {
     told
 }
 
-/// A new listener at this endpoint hears what is sent where it is. Meanwhile the primary may change once more: a server
-/// that was killed can be back just before another node is appointed.
+/// A new listener at this endpoint receives the notifications sent on its node. Meanwhile the primary may change once
+/// more: a server that was killed can be back just before another node is appointed.
 async fn hears_again(cluster: &Cluster, server: &Server) {
     eventually("a listener hears again", NOTICED, async || {
         let session = server.try_session().await.map_err(|error| format!("{error:#}"))?;
@@ -112,7 +112,7 @@ async fn hears_again(cluster: &Cluster, server: &Server) {
         }
         assert_eq!(listens, ["C LISTEN", "Z I"]);
         let at = |node: &&Node| port.contains(&format!("D {}", node.server().port));
-        // At 5001 it reads where it listens, at 5002 both are the primary.
+        // At port 5001 the client reads on the node where it listens; at 5002 it does both on the primary.
         cluster.nodes().iter().find(at).unwrap().sql("notify news, 'again'").await;
         let heard = next(&mut wire).await;
         if heard == "the end" {
@@ -125,7 +125,7 @@ async fn hears_again(cluster: &Cluster, server: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_listens_at_a_node_that_is_lost_is_told_and_hears_again() {
+async fn listeners_on_a_lost_node_are_informed_and_receive_notifications_again() {
     let cluster = cluster(3).await;
     let write = cluster.write_endpoint();
     for by_agent in [false, true] {
@@ -148,7 +148,7 @@ async fn who_listens_at_a_node_that_is_lost_is_told_and_hears_again() {
         } else {
             lost.kill_postgres();
         }
-        // All are told, but for those whose own agent was killed: their connection breaks.
+        // All clients are informed, except those whose own agent was killed: their connection breaks.
         let mut told = 0;
         for wire in &mut writers {
             told += usize::from(end(wire).await.is_some());
@@ -161,7 +161,7 @@ async fn who_listens_at_a_node_that_is_lost_is_told_and_hears_again() {
         }
         hears_again(&cluster, &write).await;
         hears_again(&cluster, &cluster.read_endpoint()).await;
-        // Who listens at another node, through another agent, has missed nothing.
+        // A client that listens on another node, through another agent, has missed nothing.
         let mut heard = 0;
         for (node, mut wire) in elsewhere {
             cluster.node(node).sql("notify news, 'still'").await;
@@ -192,7 +192,7 @@ async fn console(server: &Server, command: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_and_drop_database_are_not_held_up() {
+async fn listeners_block_neither_operators_nor_drop_database() {
     let cluster = routed().await;
     let agent = cluster.node(1).agent_server();
     let server = database(&cluster, "listened", Way::Write).await;
@@ -200,36 +200,36 @@ async fn operators_and_drop_database_are_not_held_up() {
     let hubs = "select count(*) from pg_stat_activity where datname = 'listened'
         and application_name = 'synapsedb: LISTEN'";
     let (mut one, mut two) = (listening(&server, "a").await, listening(&server, "b").await);
-    // The answer to LISTEN does not wait for it.
+    // The response to LISTEN does not wait for it.
     eventually("a shared listener is open", NOTICED, async || {
         let found = agent.value(hubs).await;
         if found == "0" { Err(found) } else { Ok(()) }
     })
     .await;
-    // RECONNECT takes nothing away, and what is listened to later comes, too.
+    // RECONNECT removes no subscription, and later subscriptions work too.
     console(&server, "reconnect listened").await;
     assert_eq!(one.query("listen c").await, ["C LISTEN", "Z I"]);
     direct.sql("notify a, 'x'; notify b, 'x'; notify c, 'x'").await;
     assert_eq!([next(&mut one).await, next(&mut one).await], ["A other a x", "A other c x"]);
     assert_eq!(next(&mut two).await, "A other b x");
-    // PAUSE ends although they listen, and they hear meanwhile.
+    // PAUSE completes although clients listen, and they receive notifications meanwhile.
     console(&server, "pause listened").await;
     direct.sql("notify b, 'in a pause'").await;
     assert_eq!(next(&mut two).await, "A other b in a pause");
     console(&server, "resume listened").await;
     assert_eq!(value(&mut one, "select 1").await, "1");
     assert_eq!(two.query("unlisten b").await, ["C UNLISTEN", "Z I"]);
-    // A database with clients that listen is in use, as PostgreSQL says it of any other session.
+    // A database with listening clients is in use, as PostgreSQL reports for any other session.
     let elsewhere = cluster.write_endpoint();
     assert_eq!(elsewhere.sqlstate("drop database listened").await, "55006");
     direct.sql("notify a, 'still there'").await;
     assert_eq!(next(&mut one).await, "A other a still there");
-    // WITH (FORCE) ends them, and they are told.
+    // WITH (FORCE) terminates the clients, and they receive an error.
     let forced = database(&cluster, "forced", Way::Write).await;
     let mut third = listening(&forced, "a").await;
     elsewhere.sql("drop database forced with (force)").await;
     assert!(end(&mut third).await.is_some());
-    // Without clients it is dropped, also right behind the last of them.
+    // Without clients the database is dropped, even immediately after the last client has left.
     for wire in [&mut one, &mut two] {
         wire.send(&[b'X', 0, 0, 0, 4]).await;
         assert_eq!(wire.answer(1).await, ["the end"]);
@@ -238,9 +238,9 @@ async fn operators_and_drop_database_are_not_held_up() {
     assert_eq!(agent.value(hubs).await, "0");
 }
 
-/// A node falls behind: new clients read elsewhere, who listens there stays, hears, and may listen to more.
+/// A node lags: new clients read elsewhere, while its listeners stay, receive notifications and can add channels.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_listens_on_a_node_that_falls_behind_stays_there() {
+async fn a_listener_stays_on_a_node_that_lags() {
     let cluster = binary().lay_out(3);
     for node in cluster.nodes() {
         node.configure("replication.probe_interval_ms", 500);

@@ -1,4 +1,4 @@
-//! A cluster over several machines: made on one, joined by token from the others, and asked from each of them.
+//! A cluster on several hosts: created on one host, joined by token from the others, and queried from each of them.
 
 use std::process::{Output, Stdio};
 
@@ -9,7 +9,7 @@ use crate::{NOTICED, binary};
 
 const PASSWORD: &str = "not the default";
 
-/// The machines, whose nodes are ended however the test ends.
+/// The machines, whose nodes are stopped regardless of the test's result.
 struct Site(Machines);
 
 impl Site {
@@ -30,7 +30,7 @@ impl Site {
         command.env("POSTGRES_PASSWORD", PASSWORD).output().unwrap()
     }
 
-    /// What a command says that succeeds.
+    /// Returns the output of a command that must succeed.
     fn said(&self, machine: u8, arguments: &[&str]) -> String {
         let output = self.run(machine, arguments);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -43,12 +43,12 @@ impl Site {
         text(&output.stdout)
     }
 
-    /// What a statement answers on the server of a machine.
+    /// The result of a statement on the server of a machine.
     fn sql(&self, machine: u8, statement: &str) -> String {
         self.said(machine, &["psql", &machine.to_string(), "-qAtc", statement])
     }
 
-    /// Joins a machine by a token that the first one makes.
+    /// Joins a machine with a token that the first machine creates.
     fn join(&self, machine: u8, more: &[&str]) {
         let token = self.said(1, &["node", "token", "--host", &address(machine)]);
         let binary = binary();
@@ -90,16 +90,16 @@ impl Drop for Site {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_over_several_machines_is_made_and_restored() {
+async fn a_cluster_on_several_hosts_is_created_and_restored() {
     let Some(site) = Site::new() else { return };
-    // 1: make. 2: a token for each machine. 3: join.
+    // 1: create the cluster. 2: create a token for each machine. 3: join.
     site.said(1, &["up", "--detach", "--host", &address(1)]);
     site.sql(1, "create table shared (id serial primary key, machine int)");
     site.sql(1, "insert into shared (machine) select 1 from generate_series(1, 100)");
     site.said(1, &["config", "set", "shared_buffers=40MB"]);
     site.join(2, &[]);
     assert_eq!(site.sql(2, "show shared_buffers"), "40MB");
-    // The rows of the third come out of the store.
+    // The third machine's rows come from the backup store.
     site.said(1, &["backup", "now"]);
     site.sql(2, "insert into shared (machine) values (0)");
     site.join(3, &["--from", &site.0.shared().display().to_string()]);
@@ -129,7 +129,7 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
         })
         .await;
     }
-    // Another machine may look, and needs the token to change something.
+    // Another machine may read, but needs the token to change something.
     let token = site.0.data(2).join("node-2/secrets/http.token");
     let token = format!("Authorization: Bearer {}", std::fs::read_to_string(token).unwrap().trim());
     let everything = ["-d", "{\"table\": null}"];
@@ -149,7 +149,7 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
         },
     )
     .await;
-    // A machine that is cut off catches up, and one that is started anew too.
+    // A partitioned machine catches up, and so does a restarted machine.
     site.0.connect(3, false).unwrap();
     site.sql(1, "insert into shared (machine) values (1)");
     site.said(2, &["down"]);
@@ -158,6 +158,29 @@ async fn a_cluster_over_several_machines_is_made_and_restored() {
     everywhere("103|103|3").await;
     restore(&site, &everywhere).await;
     run_operations(&site);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_joins_a_restored_cluster_takes_no_id_of_the_backup() {
+    let Some(site) = Site::new() else { return };
+    site.said(1, &["up", "--detach", "--host", &address(1)]);
+    site.join(2, &[]);
+    site.sql(2, "create table t (id serial primary key); insert into t default values");
+    site.said(1, &["backup", "now", "--node", "1"]);
+    for machine in [2, 1] {
+        site.said(machine, &["down"]);
+    }
+    std::fs::remove_dir_all(site.0.data(1)).unwrap();
+    let store = site.0.shared().display().to_string();
+    site.said(1, &["restore", "latest", "--from", &store, "--host", &address(1), "--yes"]);
+    site.join(3, &[]);
+    site.sql(3, "insert into t default values");
+    eventually("node 1 has both rows", NOTICED, async || {
+        let count = site.sql(1, "select count(*) from t");
+        if count == "2" { Ok(()) } else { Err(count) }
+    })
+    .await;
+    assert!(site.said(1, &["node", "ls"]).contains("a node of the backup"));
 }
 
 fn run_operations(site: &Site) {

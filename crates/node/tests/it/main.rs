@@ -1,6 +1,6 @@
-//! The cluster tests: real agents, real PostgreSQL servers, three nodes; one module per component or promise.
+//! The cluster tests: real agents, real PostgreSQL servers, three nodes; one module per component or guarantee.
 //!
-//! Tests that only write and look share one cluster; tests that break something have one of their own.
+//! Tests that only write and read share one cluster; tests that break something have their own.
 #![allow(clippy::unwrap_used)]
 
 mod activity;
@@ -84,8 +84,10 @@ mod policies;
 mod prefetch;
 mod prepared_operations;
 mod privileges;
+mod provisioning;
 mod raft;
 mod released;
+mod removal;
 mod repl;
 mod round_trips;
 mod routed;
@@ -129,7 +131,7 @@ use synapsedb_dev::machines::HostCluster;
 use synapsedb_dev::shared::Borrowed;
 use synapsedb_dev::{Binary, Cluster, Node, Shared};
 
-/// How long a change may take to be seen: so long that it says nothing of how fast the machine is, or how busy.
+/// How long a change may take to become visible: long enough not to depend on the machine's speed or load.
 const NOTICED: Duration = Duration::from_secs(120);
 
 static CLUSTER: Shared = Shared::new();
@@ -140,7 +142,7 @@ fn binary() -> Binary {
         .with_schema(|| synapsedb_ops::installed::SCHEMA.script())
 }
 
-/// The cluster that all tests share which break nothing.
+/// The cluster that is shared by all tests that break nothing.
 async fn shared() -> Borrowed {
     let configure = |cluster: &Cluster| {
         cluster.switch_split_on();
@@ -155,7 +157,7 @@ async fn shared() -> Borrowed {
     CLUSTER.configured(binary(), configure).await
 }
 
-/// A cluster of a test's own.
+/// A dedicated cluster for one test.
 async fn cluster(nodes: u16) -> Cluster {
     binary().cluster(nodes).await
 }

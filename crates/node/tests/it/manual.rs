@@ -57,6 +57,7 @@ impl Sandbox {
     fn localize(&self, command: &str) -> String {
         let up = format!("bin/synapsedb up --detach --port-base {}", self.ports.get());
         let command = command
+            .replace("./start.sh --quick", &up)
             .replace("./start.sh", &up)
             .replace("localhost:5001", &format!("127.0.0.1:{}", self.ports.read()))
             .replace("localhost:5002", &format!("127.0.0.1:{}", self.ports.write()));

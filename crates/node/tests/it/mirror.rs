@@ -6,7 +6,7 @@ use synapsedb_dev::regress::suite::Chosen;
 
 use crate::{binary, skip};
 
-/// Those that write rows of every kind, and make nothing that does not replicate.
+/// The tests that write rows of every kind and create only objects that replicate.
 const TESTS: &[&str] = &[
     "boolean",
     "char",
@@ -34,7 +34,7 @@ const TESTS: &[&str] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_hold_the_same_after_postgresqls_own_tests() {
+async fn nodes_are_equal_after_the_postgresql_regression_tests() {
     if let Err(reason) = mirror::can_run() {
         return skip(&format!("PostgreSQL's own tests cannot be had: {reason:#}"));
     }

@@ -1,4 +1,4 @@
-//! What stays on its node is said to whoever makes it; partitioned tables are replicated like others.
+//! The creator of an unreplicated object gets a notice; partitioned tables are replicated like other tables.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use crate::failover::make_primary;
 use crate::orphans::bank::Bank;
 use crate::{NOTICED, shared};
 
-/// What `psql` shows of statements, with all notices.
+/// The `psql` output of statements, with all notices.
 pub(crate) fn psql(server: &Server, sql: &str) -> String {
     let output = Command::new("psql")
         .args(["-X", "-v", "ON_ERROR_STOP=1", "-c", sql, &server.url()])
@@ -73,7 +73,7 @@ async fn unlogged_tables_are_empty_on_a_new_primary_but_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unlogged_and_temporary_tables_stay_and_commands_say_what_they_do() {
+async fn unlogged_and_temporary_rows_stay_local_and_commands_report_it() {
     let cluster = shared().await;
     let [one, two] = [1, 2].map(|number| cluster.node(number));
     let text = psql(one.server(), "create unlogged table loose (id int primary key)");
@@ -107,7 +107,7 @@ async fn unlogged_and_temporary_tables_stay_and_commands_say_what_they_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_partitioned_tables_arrive_wherever_they_go() {
+async fn rows_of_partitioned_tables_are_replicated_to_the_correct_partitions() {
     let cluster = shared().await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql(
@@ -126,7 +126,7 @@ async fn rows_of_partitioned_tables_arrive_wherever_they_go() {
     let look = "select tableoid::regclass, count(*), sum(id) from sliced group by 1 order by 1";
     cluster.all_show("select count(*) from sliced", &["30"]).await;
     cluster.all_show_as(2, look).await;
-    // Rows go to other partitions, one of them is taken off, filled alone and put back, another is made of the default.
+    // Rows move between partitions; one is detached, filled and reattached, and another is split from the default.
     three.sql("update sliced set at = at + 365 where id <= 10").await;
     cluster.all_show("select count(*) from sliced_24", &["7"]).await;
     cluster.all_show_as(3, look).await;

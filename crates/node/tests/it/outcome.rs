@@ -1,5 +1,5 @@
-//! What clients are told of a COMMIT, or of a write outside a transaction, whose server is killed meanwhile: it is the
-//! truth, on all nodes, and the session goes on.
+//! The outcome reported for a COMMIT or an autocommit write whose server is killed meanwhile is correct on all nodes,
+//! and the session continues.
 
 mod load;
 
@@ -34,7 +34,7 @@ async fn shared() -> Borrowed {
     CLUSTER.configured(binary(), patient).await
 }
 
-/// The node whose server answers at the write endpoint.
+/// The node whose server is behind the write endpoint.
 async fn primary(cluster: &Cluster) -> &Node {
     let mut number = String::new();
     eventually("a primary answers", NOTICED, async || {
@@ -61,7 +61,7 @@ fn kill(pids: &[String]) {
     }
 }
 
-/// Kills the whole server at once: its postmaster and every process of it.
+/// Kills the postmaster and all other processes of a server simultaneously.
 fn kill_server(node: &Node) {
     let lock = std::fs::read_to_string(node.pgdata().join("postmaster.pid")).unwrap();
     let postmaster = lock.lines().next().unwrap().to_owned();
@@ -71,7 +71,7 @@ fn kill_server(node: &Node) {
     kill(&pids.collect::<Vec<_>>());
 }
 
-/// Waits until the server takes sessions again, or another one is the primary.
+/// Waits until the server accepts connections again, or another node is the primary.
 async fn recovered(cluster: &Cluster) {
     primary(cluster).await;
     cluster.wait_ready().await;
@@ -86,7 +86,7 @@ async fn outcomes(cluster: &Cluster, outcome: &str) -> f64 {
     sum
 }
 
-/// How many took effect, how many did not, and of how many that is not known.
+/// The numbers of commits that took effect, that did not, and whose outcome is unknown.
 async fn all_outcomes(cluster: &Cluster) -> [f64; 3] {
     [
         outcomes(cluster, "committed").await,
@@ -96,7 +96,7 @@ async fn all_outcomes(cluster: &Cluster) -> [f64; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
+async fn the_reported_outcome_of_an_interrupted_commit_is_correct() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     cluster.node(1).sql("create table told (id bigint primary key)").await;
@@ -124,7 +124,7 @@ async fn what_is_told_of_an_interrupted_commit_is_the_truth() {
             _ => node.kill_postgres(),
         }
         recovered(&cluster).await;
-        // Sessions alone: the server lives on.
+        // Only the sessions end; the server keeps running.
         let node = primary(&cluster).await;
         let ended =
             "select synapsedb.abort_backend(pid) from pg_stat_activity where usename = 'synapsedb'";
@@ -191,7 +191,7 @@ async fn a_connection_lost_during_a_catalog_refresh_ends_only_sessions_with_stat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_killed_under_load() {
+async fn killing_a_node_under_load_causes_no_read_errors_or_wrong_outcomes() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     cluster.node(1).sql("create table counted (id bigint primary key)").await;
@@ -229,11 +229,11 @@ async fn a_node_is_killed_under_load() {
     assert!(answered > 0);
 }
 
-/// Reads until it is stopped: how many answers it got, and how many connections were lost with their agent.
+/// Reads until it is stopped. Returns the number of responses, and of connections that were lost with their agent.
 async fn read(endpoint: Server, stop: Arc<AtomicBool>) -> (usize, usize) {
     let (mut answered, mut lost) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
-        // An agent that is killed while it takes the connection is one that is lost.
+        // An agent that is killed while it accepts the connection counts as lost.
         let Ok(session) = endpoint.try_session().await else {
             lost += 1;
             continue;
@@ -255,7 +255,7 @@ async fn read(endpoint: Server, stop: Arc<AtomicBool>) -> (usize, usize) {
     (answered, lost)
 }
 
-/// Sends a COMMIT that takes long before it commits, and kills the session in the meantime; what the client is told.
+/// Sends a slow COMMIT, kills the session before it commits, and returns the error that the client receives.
 async fn interrupted(
     cluster: &Cluster,
     session: &Session,
@@ -285,7 +285,7 @@ async fn interrupted(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_fails_late_is_told_as_such_and_the_session_goes_on() {
+async fn a_late_commit_failure_is_reported_and_the_session_continues() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     let slow = "create table slow (id int primary key);
@@ -310,7 +310,7 @@ async fn a_commit_that_fails_late_is_told_as_such_and_the_session_goes_on() {
     assert_eq!(session.rows("select count(*) from slow").await.unwrap(), ["0"]);
 }
 
-/// Ends the session whose commit is done and waits for other members before it is told.
+/// Terminates the session whose commit is complete locally and waits for other members before it is acknowledged.
 async fn end_the_waiting(node: &Node) {
     let ended =
         "select synapsedb.abort_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'";
@@ -323,18 +323,18 @@ async fn end_the_waiting(node: &Node) {
     .await;
 }
 
-/// From now on commits that wait for members wait for a standby that never comes; or no longer.
+/// Makes commits that wait for members wait for a standby that never connects, or reverts that.
 async fn set_standby(node: &Node, name: &str) {
     agent(node).sql(&format!("alter system set synchronous_standby_names = '{name}'")).await;
     agent(node).sql("select pg_reload_conf()").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_took_effect_is_told_as_such() {
+async fn a_commit_that_took_effect_is_reported_as_committed() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     let node = primary(&cluster).await;
-    // Its commits are of class `local` until the very end, where they begin to wait: there they can be met.
+    // Its commits are of class `local` until the very end, when they start to wait and can be interrupted.
     let late = "create table late (id int primary key);
         create function lately() returns trigger language plpgsql as
             $$ begin perform set_config('synchronous_commit', 'on', true); return null; end $$;
@@ -365,7 +365,7 @@ async fn a_commit_that_took_effect_is_told_as_such() {
     let (mut told, ()) = tokio::join!(wire.answer(1), end_the_waiting(node));
     told.retain(|line| !line.starts_with("N "));
     assert_eq!(told, ["1", "2", "n", "C COMMIT", "Z I"]);
-    // In a chain the first part is done, and the next one is lost.
+    // In a chain, the first part is committed and the next part is lost.
     wire.query("begin; insert into late values (4)").await;
     let (mut told, ()) = tokio::join!(wire.query("commit and chain"), end_the_waiting(node));
     told.retain(|line| !line.starts_with("N "));
@@ -390,7 +390,7 @@ async fn a_commit_that_took_effect_is_told_as_such() {
 
 /// The client finds out at its COMMIT that its transaction is lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_of_what_was_lost_before_is_no_success() {
+async fn commit_of_a_previously_lost_transaction_fails() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     let node = primary(&cluster).await;
@@ -455,9 +455,9 @@ async fn only_a_deliberate_termination_ends_the_session() {
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
 }
 
-/// The same load, and a router that was told to write no markers.
+/// The same load, with a router that is configured to write no markers.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_markers_nothing_is_known() {
+async fn without_markers_an_interrupted_commit_has_an_unknown_outcome() {
     let laid_out = binary().lay_out(1);
     laid_out.node(1).configure("router.resolve_commits", false);
     laid_out.start().await;
@@ -466,7 +466,7 @@ async fn without_markers_nothing_is_known() {
     let ways = [Way::Block, Way::Block, Way::Block, Way::Single, Way::Single, Way::Single];
     let load = Load::start(&cluster.write_endpoint(), "told", &ways);
     let interrupted = async || outcomes(&cluster, "unknown").await > 0.0;
-    // One of them is met at its commit sooner or later.
+    // Sooner or later, one of the writers is interrupted during its commit.
     for _ in 0..100 {
         tokio::time::sleep(Duration::from_millis(300)).await;
         kill(&backends(cluster.node(1), "limit 1").await);
@@ -483,7 +483,7 @@ async fn without_markers_nothing_is_known() {
     assert_eq!(outcomes(&cluster, "committed").await + outcomes(&cluster, "aborted").await, 0.0);
 }
 
-/// What peers send with markers is applied by compiled procedures as without them.
+/// Transactions with markers are applied by compiled procedures, like those without.
 #[tokio::test(flavor = "multi_thread")]
 async fn marked_transactions_are_applied_by_procedures() {
     let _turn = TURN.lock().await;
@@ -514,7 +514,7 @@ async fn marked_transactions_are_applied_by_procedures() {
     }
     cluster.all_show("select count(*) from quick", &["400"]).await;
     assert_eq!(other.value(&procedures).await, "1", "without a marker it is another shape");
-    // A transaction of which peers get nothing but its marker is in nobody's way.
+    // A transaction of which peers receive only the marker blocks nothing.
     node.sql("create unlogged table only_here (id int)").await;
     routed.batch_execute("begin; insert into only_here values (1)").await.unwrap();
     routed.batch_execute("commit").await.unwrap();

@@ -1,4 +1,4 @@
-//! Policies per table: what settles concurrent writes, everywhere alike.
+//! Per-table conflict policies resolve concurrent writes identically on all nodes.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ async fn columns_are_merged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_write_stays() {
+async fn the_first_write_wins() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "firsts", "v text", "first_write_wins").await;
     concurrently(
@@ -103,7 +103,7 @@ async fn the_first_write_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_origin_goes_first() {
+async fn the_preferred_origin_wins() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "owned", "v text", "origin_wins(2)").await;
     cluster.node(1).sql("insert into owned values (1, '-')").await;
@@ -121,7 +121,7 @@ async fn one_origin_goes_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_of_the_users_makes_one_row_of_two() {
+async fn a_user_defined_function_merges_conflicting_rows() {
     let (cluster, _turn) = cluster().await;
     let function = "create function public.longest(a jsonb, b jsonb) returns jsonb language sql immutable as \
                     $$ select case when length(a ->> 'v') > length(b ->> 'v') then a else b end $$";
@@ -142,7 +142,7 @@ async fn a_function_of_the_users_makes_one_row_of_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_that_is_none_is_refused() {
+async fn an_invalid_policy_is_refused() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table unruled (id int primary key, n int)").await;
     let session = cluster.node(1).session().await;
@@ -162,7 +162,7 @@ async fn a_policy_that_is_none_is_refused() {
 
 /// What the first write left of a value that is stored apart and was not changed is told with it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_stays_that_the_deciding_write_did_not_change() {
+async fn a_large_value_that_the_winning_write_did_not_change_is_kept() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "documents", "v text, document text", "first_write_wins").await;
     let here = cluster.node(1);
@@ -182,14 +182,13 @@ async fn a_large_value_stays_that_the_deciding_write_did_not_change() {
     cluster.assert_equal_rows().await;
 }
 
-/// A row that writers met who had not seen each other is made anew after a start, and not where a truncate has seen
-/// them.
+/// A row with concurrent writers is recomputed after a restart, unless a truncate has seen their writes.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_truncated_does_not_come_back_with_a_start() {
+async fn truncated_rows_do_not_reappear_after_a_restart() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "emptied", "v text", "merge_columns").await;
     let [first, second, third] = [1, 2, 3].map(|number| cluster.node(number));
-    // Nothing is forgotten while a member has not seen it.
+    // Nothing is pruned while a member has not seen it.
     third.stop();
     first.pause_idle_agent().await;
     second.sql("insert into emptied values (1, 'two'), (2, 'two')").await;
@@ -203,7 +202,7 @@ async fn what_is_truncated_does_not_come_back_with_a_start() {
     first.sql("truncate emptied").await;
     let gone = async || second.shows(both, &[]).await;
     eventually("the rows are gone", NOTICED, gone).await;
-    // Node 2 does not know any more that it has decided upon the row. What it knows of rows of other tests stays.
+    // Node 2 loses the record that it has resolved the row. Its records of other tests' rows remain.
     second.kill_agent();
     let forget =
         "with gone as (delete from synapsedb.conflict where table_name = 'emptied' returning 1)

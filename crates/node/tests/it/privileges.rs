@@ -43,12 +43,16 @@ async fn every_function_pins_its_search_path() {
         // These resolve the names of the caller's query, with the caller's privileges.
         "begin_plan|f|t",
         "borrow_first|f|t",
+        "borrow_unlocked|f|t",
         // Contains only qualified names.
         "canonical|f|t",
         // Like capture_ddl.
         "capture_writer_settings|f|f",
         // Contains no names.
         "cast_like|f|t",
+        // Like borrow_first.
+        "choose_rows|f|t",
+        "chosen_rows|f|t",
         // These read the caller's search_path, with the caller's privileges.
         "client_capture_ddl|f|t",
         "client_start_ddl|f|t",

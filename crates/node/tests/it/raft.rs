@@ -1,4 +1,4 @@
-//! Raft: one leader, another one when it is lost, and the state of an agent that was killed comes back.
+//! Raft: a single leader, its replacement after a loss, and the recovery of a killed agent's state.
 
 use std::time::Duration;
 
@@ -57,8 +57,8 @@ async fn agreed_leader(cluster: &Cluster, numbers: &[u16], not: Option<u16>) -> 
     agreed
 }
 
-/// Waits until a leader holds for five seconds: no election follows another. On a machine that is full a heartbeat may
-/// come too late now and then.
+/// Waits until a leader lasts for five seconds, which shows that elections do not repeat. On an overloaded machine, a
+/// heartbeat may occasionally be late.
 async fn lasting_leader(cluster: &Cluster) -> u16 {
     let term = async |leader: u16| {
         let body = cluster.node(leader).http(HttpPort::Raft, "/raft/status").await;
@@ -81,7 +81,7 @@ async fn lasting_leader(cluster: &Cluster) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_leader_is_elected_and_the_old_one_follows() {
+async fn a_new_leader_is_elected_and_the_former_leader_follows() {
     let cluster = exclusive().await;
     let first = agreed_leader(&cluster, &[1, 2, 3], None).await;
     cluster.node(first).kill_agent();
@@ -114,7 +114,7 @@ async fn a_leader_without_a_quorum_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_state_survives_kills_at_any_moment() {
+async fn raft_state_survives_kills_at_any_time() {
     let cluster = exclusive().await;
     for round in 0..6u64 {
         let node = cluster.node((round % 3) as u16 + 1);
@@ -134,9 +134,9 @@ async fn the_state_survives_kills_at_any_moment() {
     assert!(members.iter().all(|other| *other == members[0]), "{members:?}");
 }
 
-/// A vote is two flushes; with 150 ms each nobody was elected within the 300 to 600 ms of the settings.
+/// A vote takes two flushes; at 150 ms each, no leader was elected within the configured 300 to 600 ms.
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_on_slow_disks_elect_too() {
+async fn nodes_on_slow_disks_elect_a_leader() {
     let cluster = cluster(3).await;
     agreed_leader(&cluster, &[1, 2, 3], None).await;
     for number in 1..=3 {
@@ -153,9 +153,9 @@ async fn nodes_on_slow_disks_elect_too() {
     agreed_leader(&cluster, &others, Some(first)).await;
 }
 
-/// One slow disk among fast ones: whoever leads is heard often enough by all.
+/// With one slow disk among fast ones, all nodes receive the leader's heartbeats often enough.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_slow_disk_does_not_unsettle_the_others() {
+async fn one_slow_disk_does_not_destabilize_the_leader() {
     let cluster = cluster(3).await;
     cluster.node(2).kill_agent();
     cluster.node(2).slow_disk(Duration::from_millis(150));

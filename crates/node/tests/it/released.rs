@@ -1,8 +1,8 @@
-//! Data of earlier releases opens with its rows, and the cluster goes on.
+//! Data of earlier releases opens with its rows, and the cluster continues to work.
 //!
-//! The data is no part of the repository. `SYNAPSEDB_RELEASED` names the folder with it; without one, a folder
-//! `shared/released` beside the source tree is used. An archive, which may be in a subdirectory, is named
-//! `COMMIT-pgMAJOR.tar.zst` and holds the folder [`DATA`].
+//! The data is not part of the repository. `SYNAPSEDB_RELEASED` names its directory; the default is `shared/released`
+//! next to the source tree. An archive, which may be in a subdirectory, is named `COMMIT-pgMAJOR.tar.zst` and contains
+//! the directory [`DATA`].
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,7 @@ use synapsedb_dev::reaper::Reaper;
 
 use crate::{NOTICED, binary, skip};
 
-/// Where the data has to lie: its files name the place.
+/// The required location of the data, which its files refer to.
 const DATA: &str = "/var/lib/synapsedb-released";
 /// The ports of its PostgreSQL servers.
 const SERVERS: [u16; 3] = [25032, 25033, 25034];
@@ -24,7 +24,7 @@ const SUFFIX: &str = ".tar.zst";
 const NOTES: &str = "select count(*), md5(string_agg(body, ',' order by id)) from notes";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_earlier_releases_opens_whole() {
+async fn data_of_earlier_releases_opens_intact() {
     let folder = std::env::var_os("SYNAPSEDB_RELEASED")
         .map_or_else(|| root().join("../shared/released"), PathBuf::from);
     let archives = archives(&folder);

@@ -1,4 +1,4 @@
-//! `synapsedb repl` and `conflicts`: a lag that cannot lie, and what is kept of conflicts and of the quarantine.
+//! `synapsedb repl` and `conflicts`: accurate lag reporting, and the records of conflicts and quarantined changes.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ async fn await_no_lag(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
+async fn lag_is_measured_between_all_nodes_and_unknown_lag_is_reported_as_unknown() {
     let cluster = cluster(3).await;
     let look =
         async |node: u16| cluster.node(node).http(HttpPort::Raft, "/replication/status").await;
@@ -57,7 +57,7 @@ async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
     .await;
 
     a_held_sequence_holds_no_lag_up(&cluster).await;
-    // A lane that stands still: its bytes and its age grow.
+    // A stalled stream: its byte lag and its age grow.
     cluster.node(1).sql("create table lagging (id int primary key, v text)").await;
     cluster.all_show("select count(*) from lagging", &["0"]).await;
     let lock = cluster.node(2).session().await;
@@ -80,7 +80,7 @@ async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
     lock.rows("commit").await.unwrap();
     cluster.all_show("select count(*) from lagging", &["2000"]).await;
 
-    // An origin that is away: nobody knows how far it is, and the age says so.
+    // An origin that is down: its position is unknown, and the age shows that.
     let before = lane(&look(1).await, 1, 3).unwrap();
     cluster.node(3).kill_agent();
     eventually("the lag behind node 3 is unknown and grows old", NOTICED, async || {
@@ -108,12 +108,12 @@ async fn the_lag_is_measured_between_all_nodes_and_never_made_up() {
     assert!(code == 3 && text.contains("unreachable") && text.contains("? B"), "{code} {text}");
 }
 
-/// A user's transaction that holds a sequence: nobody's probe waits for it.
+/// A user's transaction that holds a sequence blocks no node's probe.
 async fn a_held_sequence_holds_no_lag_up(cluster: &Cluster) {
     cluster.node(2).sql("create sequence held").await;
     let holder = cluster.node(2).session().await;
     holder.rows("begin; alter sequence held cache 7").await.unwrap();
-    // If it waited, it would be older than this by now, and never younger again.
+    // If the probe were blocked, its age would exceed this by now and never decrease.
     tokio::time::sleep(Duration::from_secs(6)).await;
     eventually("the probe goes on", NOTICED, async || {
         let status = cluster.node(1).http(HttpPort::Raft, "/replication/status").await;
@@ -165,7 +165,7 @@ async fn conflicts_of_all_nodes_are_listed_and_filtered() {
     let (code, _, error) = run(&cluster, &["conflicts", "ls"], &["--since", "the other day"]);
     assert!(code == 1 && error.contains("the other day"), "{error}");
 
-    // Nothing of it is replicated, and a node that is away is said.
+    // None of it is replicated, and a node that is down is reported.
     cluster.node(3).kill_agent();
     let (code, text, error) = run(&cluster, &["conflicts", "ls"], &["-o", "json"]);
     let shown: Value = serde_json::from_str(&text).unwrap();
@@ -175,7 +175,7 @@ async fn conflicts_of_all_nodes_are_listed_and_filtered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quarantined_change_is_listed_and_given_up_on_request() {
+async fn a_quarantined_change_is_listed_and_skipped_on_request() {
     let cluster = crate::shared().await;
     let node = cluster.node(2);
     agent(node)
@@ -261,8 +261,7 @@ async fn a_retry_that_outlasts_the_request_timeout_runs_once_and_reports_its_res
     assert_eq!(peer.value("select count(*) from t").await, "2");
 }
 
-/// A login costs the server some fifty times as much as a statement, and the stream stands still while a table is asked
-/// for.
+/// A login costs the server about fifty times as much as a statement, and the stream stalls while a table is looked up.
 async fn an_agent_keeps_its_sessions(cluster: &Cluster) {
     let node = cluster.node(1);
     node.sql("create table described (id int primary key)").await;
@@ -277,14 +276,14 @@ async fn an_agent_keeps_its_sessions(cluster: &Cluster) {
     };
     let mut before = None;
     for id in 1..=5 {
-        // The stream describes the table anew.
+        // The stream describes the table again.
         node.sql("analyze described").await;
         node.sql(&format!("insert into described values ({id})")).await;
         cluster.all_show("select max(id) from described", &[&id.to_string()]).await;
         let now = publisher().await;
         assert_eq!(*before.get_or_insert_with(|| now.clone()), now);
     }
-    // An agent whose server is too slow for it begins sessions anew, until it is not.
+    // An agent reopens its sessions for as long as its server is too slow.
     eventually("hardly anybody logs in", NOTICED, async || {
         let before = sessions().await;
         tokio::time::sleep(Duration::from_secs(4)).await;

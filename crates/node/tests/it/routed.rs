@@ -1,5 +1,5 @@
-//! One node whose router has pools of two server connections, so that whatever a session leaves behind on one of them
-//! meets others at once. Every test has a database, and with it a pool, of its own.
+//! One node whose router has pools of two server connections, so that any state that a session leaves behind
+//! immediately affects other sessions. Every test has its own database, and therefore its own pool.
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Borrowed;
@@ -52,7 +52,7 @@ pub async fn routed_by_session() -> Borrowed {
     BY_SESSION.sized(binary(), 1, whole).await
 }
 
-/// A way to a new database: directly, or by one of the endpoints.
+/// A route to a new database: direct, or through one of the endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Direct,

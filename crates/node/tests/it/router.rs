@@ -8,7 +8,7 @@ use crate::routed::routed;
 use crate::router_transparency::wire::{self, Wire};
 use crate::{NOTICED, cluster, shared};
 
-/// The node whose server answers at the write endpoint.
+/// The node whose server is behind the write endpoint.
 async fn primary(cluster: &Cluster) -> &Node {
     let port = cluster.write_endpoint().value("select current_setting('port')").await;
     let found = cluster.nodes().iter().find(|node| node.server().port.to_string() == port);
@@ -16,7 +16,7 @@ async fn primary(cluster: &Cluster) -> &Node {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_go_to_one_node_and_reads_to_any() {
+async fn writes_go_to_one_node_and_reads_to_any_node() {
     let cluster = shared().await;
     let first = primary(&cluster).await.number();
     for _ in 0..10 {
@@ -26,7 +26,7 @@ async fn writes_go_to_one_node_and_reads_to_any() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_of_the_router_is_a_session_of_postgresql() {
+async fn a_routed_session_behaves_like_a_postgresql_session() {
     let cluster = shared().await;
     let session = cluster.write_endpoint().session().await;
     session.batch_execute("create table routed (id int primary key, v text)").await.unwrap();
@@ -44,8 +44,8 @@ async fn a_session_of_the_router_is_a_session_of_postgresql() {
     cluster.all_show("select count(*) from routed", &["2"]).await;
 }
 
-/// The agents share a port: the kernel gives each cancel request to any of them. After so many, three agents have all
-/// had some, but for one case in 10⁷.
+/// The agents share a port, and the kernel gives each cancel request to any of them. After this many requests, each of
+/// three agents has received some, except in one case in 10⁷.
 const CANCELS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn a_query_is_cancelled_whichever_agent_gets_the_request() {
     let cluster = shared().await;
     let write = cluster.write_endpoint();
     let watch = write.session().await;
-    // The second one keeps its server connection, and has the process id of that.
+    // The second client keeps its server connection, and has that connection's process ID.
     for options in ["", "-c ignore_system_indexes=off"] {
         let (mut client, _) = Wire::login(&write, &[("options", options)]).await;
         let (pid, key) = (client.pid, client.key.clone());
@@ -75,7 +75,7 @@ async fn a_query_is_cancelled_whichever_agent_gets_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_answers_and_copies_pass() {
+async fn large_results_pass_through_the_router() {
     let cluster = shared().await;
     let session = cluster.read_endpoint().session().await;
     let rows =
@@ -129,7 +129,7 @@ async fn the_write_endpoint_moves_when_the_primary_is_lost() {
     .await;
     let after = primary(&cluster).await.number();
     assert_ne!(after, before.number());
-    // Whoever reads on from the highest number that he has seen misses no row.
+    // A reader that continues from the highest number that it has seen misses no row.
     let ids = "select max(id) filter (where v = 'before') = 30, min(id) filter (where v = 'after') > 30 from moved";
     assert_eq!(write.value(ids).await, "t|t");
     eventually("reads go on", NOTICED, async || {
@@ -176,7 +176,7 @@ fn reload(cluster: &Cluster) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agents_file_is_read_again_on_request() {
+async fn the_agent_configuration_is_reloaded_on_request() {
     let cluster = routed().await;
     let node = cluster.node(1);
     let file = node.folder().join("agent.toml");

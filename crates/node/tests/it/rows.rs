@@ -19,7 +19,7 @@ async fn keys_can_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_without_any_value_arrive() {
+async fn rows_without_column_values_are_replicated() {
     let cluster = shared().await;
     for (table, columns) in
         [("no_columns", ""), ("only_generated", "one int generated always as (1) stored")]
@@ -46,9 +46,9 @@ async fn rows_without_any_value_arrive() {
     }
 }
 
-/// Many updates and deletes of one transaction go in few statements; what they do is what they did one by one.
+/// Many updates and deletes of one transaction are batched into few statements, with the same effect as individually.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_transaction_updates_and_deletes_what_it_did_at_its_origin() {
+async fn a_large_transaction_updates_and_deletes_the_same_rows_as_at_its_origin() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -66,7 +66,7 @@ async fn a_large_transaction_updates_and_deletes_what_it_did_at_its_origin() {
         )
         .await;
     cluster.all_show("select count(*) from bulk_keyless", &["20"]).await;
-    // Rows that are met twice, keys that change, values that stay as they are, places that become free on the way.
+    // Rows that change twice, keys that change, unchanged values, and unique values that become free midway.
     cluster
         .node(2)
         .sql(
@@ -95,7 +95,7 @@ async fn a_large_transaction_updates_and_deletes_what_it_did_at_its_origin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_without_primary_key_replicates_by_its_whole_rows() {
+async fn a_table_without_a_primary_key_is_replicated_by_full_row_values() {
     let cluster = shared().await;
     cluster.node(1).sql("create table keyless (a int, b text)").await;
     cluster.node(1).sql("insert into keyless values (1, 'x'), (1, 'x'), (2, null), (3, 'z')").await;
@@ -245,7 +245,7 @@ async fn the_later_write_of_one_row_wins_everywhere() {
     .await;
 }
 
-/// Without a key a row is found by its values: in the words of their types, which a cast to text may put otherwise.
+/// A keyless row is found by its values in their types' text form, which may differ from a cast to text.
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_without_a_key_are_found_by_values_of_every_kind() {
     let cluster = shared().await;
@@ -286,7 +286,7 @@ async fn rows_without_a_key_are_found_by_values_of_every_kind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_parents_row_is_not_its_childs_row_of_the_same_key() {
+async fn parent_and_child_table_rows_with_the_same_key_are_distinct() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -310,9 +310,9 @@ async fn a_parents_row_is_not_its_childs_row_of_the_same_key() {
     cluster.all_show("select tableoid::regclass from settled_log", &["settled_log"]).await;
 }
 
-/// Keys by which PostgreSQL does not tell which row has changed, or tells less of it than the key has.
+/// Keys for which PostgreSQL does not report which row has changed, or reports less than the full key.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_under_any_primary_key_change_on_all_nodes() {
+async fn rows_with_any_kind_of_primary_key_are_updated_and_deleted_on_all_nodes() {
     let cluster = shared().await;
     let keys = [
         ("steps", "id int primary key deferrable initially deferred, v text"),
@@ -347,9 +347,9 @@ async fn rows_under_any_primary_key_change_on_all_nodes() {
     }
 }
 
-/// While keys are exchanged, two rows have the same.
+/// While keys are swapped, two rows have the same key.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_exchange_their_keys_where_these_are_checked_late() {
+async fn rows_can_swap_keys_under_a_deferred_primary_key() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -370,7 +370,7 @@ async fn rows_exchange_their_keys_where_these_are_checked_late() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncate_takes_the_partitions_that_refer_to_the_table() {
+async fn a_cascading_truncate_includes_referencing_partitions() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -392,9 +392,9 @@ async fn a_truncate_takes_the_partitions_that_refer_to_the_table() {
         .await;
 }
 
-/// A subscription or pglogical, by which data is moved in, writes under a replication origin of its own.
+/// A subscription or pglogical that imports data writes under its own replication origin.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_come_from_outside_of_the_cluster_are_on_all_nodes() {
+async fn rows_replicated_from_outside_the_cluster_reach_all_nodes() {
     let cluster = shared().await;
     cluster.node(1).sql("create table moved_in (id int primary key, v text)").await;
     cluster.all_show("select count(*) from moved_in", &["0"]).await;
@@ -423,9 +423,9 @@ async fn rows_that_come_from_outside_of_the_cluster_are_on_all_nodes() {
     cluster.all_show(rows, &["2|here"]).await;
 }
 
-/// A function in an index or a check may name others as its writer's `search_path` found them.
+/// A function in an index or a check may refer to other functions through its writer's `search_path`.
 #[tokio::test(flavor = "multi_thread")]
-async fn functions_of_tables_find_what_they_name() {
+async fn functions_used_by_a_table_resolve_unqualified_names_during_apply() {
     let cluster = shared().await;
     cluster
         .node(1)
@@ -451,7 +451,7 @@ async fn functions_of_tables_find_what_they_name() {
     cluster.all_show("select id, word from spelled.words order by id", &["1|A", "2|C"]).await;
 }
 
-/// Of rows without a key nothing tells who had written them before their table was rewritten.
+/// After a table rewrite, the original writers of keyless rows are unknown.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncate_empties_a_rewritten_table_without_a_key() {
     let cluster = shared().await;
@@ -468,8 +468,8 @@ async fn a_truncate_empties_a_rewritten_table_without_a_key() {
 
 /// A server cannot send such a row in text form: 8,200 numbers of 131,072 digits are more than 1 GiB.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_arrives_whose_text_is_longer_than_a_server_can_make() {
-    // Each server tries to make the text.
+async fn a_row_whose_text_form_exceeds_the_server_limit_is_replicated() {
+    // Each server tries to generate the text.
     if available_bytes().is_some_and(|bytes| bytes < 6 << 30) {
         return crate::skip_on_this_machine("it needs 6 GiB of memory");
     }
@@ -487,9 +487,9 @@ async fn a_row_arrives_whose_text_is_longer_than_a_server_can_make() {
     cluster.all_show(rows, &["1|8200|t|changed"]).await;
 }
 
-/// An update can give an identity column its next number; no statement can give it a certain one.
+/// An update can give an identity column its next value; no statement can give it a specific value.
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_are_numbered_anew() {
+async fn updates_of_identity_columns_are_replicated() {
     let cluster = shared().await;
     let column = "generated always as identity";
     let tables = format!(

@@ -1,5 +1,5 @@
-//! Plans and compiled procedures under changes of the schema: writes of a peer stream in meanwhile, nothing stops,
-//! every value lands in its column, and the procedures stay few and where they are.
+//! Plans and compiled procedures during schema changes: a peer's writes stream in meanwhile, replication never stops,
+//! every value reaches its column, and the procedures stay few and local.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,17 +14,17 @@ use crate::{NOTICED, binary};
 static CLUSTER: Shared = Shared::new();
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// How many procedures there may be of one lane.
+/// The maximum number of procedures per stream.
 const PROCEDURES_MAX: usize = 64;
 
-/// The procedures of the lanes of a node, with the node whose transactions they repeat.
+/// The procedures of a node's streams, with the node whose transactions they apply.
 async fn procedures(node: &Node) -> Vec<String> {
     let sql = "select split_part(proname, '_', 2) from pg_proc
                where pronamespace = 'pg_synapsedb'::regnamespace and proname ~ '^apply_[0-9]+_'";
     node.rows(sql).await
 }
 
-/// Writes rows of its own as fast as it can: every value tells its column.
+/// Writes its own rows as fast as possible; every value identifies its column.
 async fn write(node: &Node, stop: Arc<AtomicBool>) -> Result<usize, String> {
     let (session, number) = (node.session().await, usize::from(node.number()));
     let mut written = 0;
@@ -34,7 +34,7 @@ async fn write(node: &Node, stop: Arc<AtomicBool>) -> Result<usize, String> {
         let insert = format!("insert into changing (id, a, b) values ({id}, {id} * 2, 'b')");
         let update = format!("update changing set b = 'b{id}' where id = {id}");
         for sql in [insert, update] {
-            // What an ALTER TABLE takes from under it is tried again.
+            // A write that an ALTER TABLE invalidates is retried.
             let mut tries = 0;
             while let Err(error) = session.rows(&sql).await {
                 tries += 1;
@@ -48,7 +48,7 @@ async fn write(node: &Node, stop: Arc<AtomicBool>) -> Result<usize, String> {
     Ok(written)
 }
 
-/// Nothing stands still and nothing was put aside.
+/// No stream is stalled and nothing was quarantined.
 async fn all_flows(cluster: &Cluster) {
     for node in cluster.nodes() {
         let aside = "select reason from synapsedb.quarantine";
@@ -105,10 +105,10 @@ async fn a_table_changes_while_writes_of_peers_stream_in() {
     all_flows(&cluster).await;
 }
 
-/// What a peer writes with a column that was renamed here meanwhile, or with another key, is quarantined;
-/// here all comes from one node.
+/// A peer's write with a column that was renamed here meanwhile, or with another key, is quarantined. In this test, all
+/// changes come from one node.
 #[tokio::test(flavor = "multi_thread")]
-async fn columns_are_renamed_dropped_and_of_other_types_while_writes_stream_in() {
+async fn columns_are_renamed_dropped_and_retyped_while_writes_stream_in() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     let table = "create table altered (id int primary key, a int, b text, c numeric default 1.5, e text default '12')";
@@ -143,9 +143,9 @@ async fn columns_are_renamed_dropped_and_of_other_types_while_writes_stream_in()
     all_flows(&cluster).await;
 }
 
-/// What was written before a column came or went is, on every node, as if it had been there then.
+/// A row written before a column was added or dropped is treated on every node as if it had existed at that time.
 #[tokio::test(flavor = "multi_thread")]
-async fn columns_come_and_go_while_peers_who_have_not_heard_of_it_write() {
+async fn columns_are_added_and_dropped_while_peers_write_with_the_old_schema() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     cluster.node(1).sql("create table evolving (id int primary key, a text, b text)").await;
@@ -159,7 +159,7 @@ async fn columns_come_and_go_while_peers_who_have_not_heard_of_it_write() {
                   update evolving set b = 'lost' where id = 5";
     cluster.node(1).sql(writes).await;
     cluster.node(2).sql("insert into evolving values (4, 'four', 'lost')").await;
-    // As tools that migrate schemas do it: the default is for the rows that are there only.
+    // As migration tools do it: the default applies only to existing rows.
     for change in
         ["add column d int not null default 7", "alter column d drop default", "drop column b"]
     {
@@ -175,7 +175,7 @@ async fn columns_come_and_go_while_peers_who_have_not_heard_of_it_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_column_that_is_made_anew_takes_nothing_that_was_written_to_the_old_one() {
+async fn a_recreated_column_gets_no_values_written_to_the_dropped_column() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     cluster.node(1).sql("create table remade (id int primary key, a text, b text)").await;
@@ -204,7 +204,7 @@ async fn a_column_that_is_made_anew_takes_nothing_that_was_written_to_the_old_on
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_is_dropped_and_made_anew_between_writes() {
+async fn a_table_is_dropped_and_recreated_between_writes() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     let session = cluster.node(1).session().await;
@@ -249,7 +249,7 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
     let filled = tokio::spawn(async move { session.rows(fill).await.map(|_| ()) });
     let mut most = 0;
     let rows = (66 * 75).to_string();
-    // Node 2 may be far behind who writes.
+    // Node 2 may lag far behind the writer.
     while !filled.is_finished()
         || cluster.node(2).shows("select count(*) from shape_4", &[&rows]).await.is_err()
     {
@@ -268,7 +268,7 @@ async fn compiled_procedures_stay_few_and_are_not_replicated() {
         assert!(!found.contains(&own), "a procedure of another node came to node {own}: {found:?}");
         assert!(found.len() <= 2 * PROCEDURES_MAX, "{found:?}");
     }
-    // A lane that begins anew drops what the one before has left.
+    // A stream that restarts drops the procedures that its predecessor has left.
     cluster.node(2).kill_agent();
     cluster.node(2).start();
     eventually("the procedures of the life before are gone", NOTICED, async || {

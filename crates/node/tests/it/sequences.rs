@@ -1,11 +1,11 @@
-//! Sequences of different nodes never give the same number.
+//! Sequences of different nodes never return the same value.
 
 mod copies;
 mod switchover;
 
 use crate::shared;
 
-/// Inserts on all nodes at once through the default of a column.
+/// Inserts on all nodes concurrently through the default of a column.
 async fn fill(cluster: &synapsedb_dev::Cluster, table: &str, rows: u32) {
     let mut writers = tokio::task::JoinSet::new();
     for node in cluster.nodes() {
@@ -47,7 +47,7 @@ async fn serial_and_identity_columns_do_not_collide() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sequence_of_its_own_does_not_collide() {
+async fn a_standalone_sequence_does_not_collide() {
     let cluster = shared().await;
     cluster
         .node(3)
@@ -92,7 +92,7 @@ async fn a_column_that_becomes_an_identity_later_does_not_collide() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sequences_are_as_declared_and_count_one_by_one() {
+async fn sequences_keep_their_declared_parameters_and_return_consecutive_values() {
     let cluster = shared().await;
     cluster.node(2).sql("create sequence seq_hibernate start 1 increment 50").await;
     let look = "select start_value, increment, minimum_value from information_schema.sequences
@@ -117,7 +117,7 @@ async fn sequences_are_as_declared_and_count_one_by_one() {
 
 /// What `pg_dump` writes: the rows with their numbers, then the sequence.
 #[tokio::test(flavor = "multi_thread")]
-async fn numbers_of_a_restored_dump_are_not_given_again() {
+async fn sequence_values_of_a_restored_dump_are_not_reused() {
     let cluster = shared().await;
     for (table, rows) in [("seq_few", 5), ("seq_many", 3_000_000)] {
         cluster
@@ -129,7 +129,7 @@ async fn numbers_of_a_restored_dump_are_not_given_again() {
             ))
             .await;
         cluster.all_show(&format!("select count(*) from {table}"), &["5"]).await;
-        // Others go above it as soon as they hear of it.
+        // The other nodes advance past this value as soon as they receive it.
         cluster
             .all_show(
                 &format!("select last_value > {rows} or last_value = {rows} and is_called from {table}_id_seq"),
@@ -142,7 +142,7 @@ async fn numbers_of_a_restored_dump_are_not_given_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schema_change_leaves_lastval_alone() {
+async fn a_schema_change_does_not_affect_lastval() {
     let cluster = shared().await;
     let sql = "create table last_given (id serial primary key, a int, b int, c int);
                insert into last_given default values returning id;

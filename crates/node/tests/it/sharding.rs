@@ -8,6 +8,7 @@ mod partial;
 mod random;
 mod readers;
 mod routing;
+mod row_locks;
 mod tables;
 
 use std::time::Instant;

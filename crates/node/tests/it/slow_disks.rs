@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use synapsedb_dev::machines::HostCluster;
-use synapsedb_dev::{Cluster, HttpPort, eventually};
+use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
 use crate::NOTICED;
 use crate::failover::{self, primary, router, says};
@@ -117,6 +117,7 @@ async fn a_common_stall_keeps_the_primary_and_priority_selects_its_successor() {
         node.slow_disk(Duration::ZERO);
         node.configure("failover.failback", true);
         node.configure("failover.failback_delay_ms", 3_000);
+        node.configure("failover.switchover_cooldown_ms", 3_600_000);
     })
     .await;
     let state = async || cluster.node(2).http(HttpPort::Raft, "/raft/status").await["state"].take();
@@ -156,4 +157,30 @@ async fn a_common_stall_keeps_the_primary_and_priority_selects_its_successor() {
     becomes_primary(&cluster, 2).await;
     blocker.rows("rollback").await.unwrap();
     assert_eq!(router(&cluster, 2).value("select v from counted").await, "2");
+    the_cooldown_survives_a_restart_of_all_agents(&cluster).await;
+}
+
+/// The earlier failback has started the cooldown, so the preferred node 1 does not take over again.
+async fn the_cooldown_survives_a_restart_of_all_agents(cluster: &Cluster) {
+    let cooldown = async || {
+        cluster.node(2).http(HttpPort::Raft, "/raft/status").await["state"]["switchover_cooldown"]
+            .take()
+    };
+    let before = cooldown().await;
+    cluster.nodes()[1..].iter().for_each(Node::kill_agent);
+    cluster.nodes().iter().for_each(Node::start);
+    cluster.wait_ready().await;
+    failover::make_primary(cluster, 2).await;
+    for node in cluster.nodes() {
+        eventually("the agent knows the cooldown", NOTICED, async || {
+            let status =
+                node.http(HttpPort::Raft, "/status").await["components"]["failover"].take();
+            let remaining_ms = status["status"]["switchover_cooldown_ms"].as_u64();
+            if remaining_ms > Some(0) { Ok(()) } else { Err(status.to_string()) }
+        })
+        .await;
+    }
+    // Twice failover.failback_delay_ms.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert_eq!(cooldown().await, before);
 }

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use synapsedb_cluster::postgres::copy::PrivateServer;
-use synapsedb_cluster::postgres::{is_running, stop_leftover};
-use synapsedb_dev::machines::HostCluster;
+use synapsedb_cluster::postgres::{self, is_running, stop_leftover};
+use synapsedb_dev::machines::{HostCluster, address};
 use synapsedb_dev::{HttpPort, eventually, process};
 use synapsedb_ops::config::AgentConfig;
+use synapsedb_pg::client::connect;
 
+use crate::latency::{expect_rows, write};
 use crate::{NOTICED, cluster};
 
 /// Runs a command that must succeed, and returns its progress messages.
@@ -70,6 +72,52 @@ async fn shutdown_join_and_crash_recovery_continue_on_a_slow_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_queued_join_a_reseed_and_a_restore_show_the_progress_of_a_slow_disk() {
+    let Some(hosts) = crate::hosts(3) else { return };
+    for host in 1..=2 {
+        hosts.set_env(host, "SYNAPSEDB_BACKUP__STORE", hosts.shared().to_str().unwrap());
+    }
+    hosts.set_env(2, "SYNAPSEDB_POSTGRES__START_TIMEOUT_MS", "10000");
+    hosts.up(&[]).await;
+    write(&hosts, 1, "create table if not exists t as select generate_series(1, 100) as id").await;
+    hosts.set_sync_latency(2, Duration::from_millis(500));
+    tokio::join!(hosts.join(2, 1, &[]), async {
+        observe_copy_from_queue(&hosts).await;
+        hosts.set_sync_latency(2, Duration::ZERO);
+    });
+
+    // Recovery syncs each of about 1,300 files, which takes longer than the timeout.
+    hosts.set_sync_latency(2, Duration::from_millis(12));
+    let shown = progress_of(&hosts, 1, &["node", "reseed", "2", "--yes"]);
+    assert!(shown.contains("Replaying the WAL of the copy: recovery"), "{shown}");
+    hosts.run(1, &["backup", "now", "--node", "1"]).await;
+    hosts.run(1, &["backup", "point", "complete"]).await;
+    write(&hosts, 1, "delete from t").await;
+    let shown = progress_of(&hosts, 1, &["restore", "complete", "--yes"]);
+    assert!(shown.contains("Replaying the WAL: recovery"), "{shown}");
+    expect_rows(&hosts, &[1, 2], "100").await;
+}
+
+/// While host 2 copies, the counter that extends the wait of host 3 rises, and host 3 displays the copy.
+async fn observe_copy_from_queue(hosts: &HostCluster) {
+    eventually("the source receives reports of the copy", NOTICED, async || {
+        let work = hosts.try_http(1, "/operations/progress").await?;
+        let reports = work["copies"]["2"]["counters"]["copy"].as_u64();
+        assert!(work["counters"]["copy"].is_null(), "{work}");
+        if reports >= Some(2) { Ok(()) } else { Err(work.to_string()) }
+    })
+    .await;
+    let file = hosts.shared().join("token");
+    fs::write(&file, hosts.run(1, &["node", "token", "--host", &address(3)]).await).unwrap();
+    let join = ["node", "join", "--token", file.to_str().unwrap(), "--timeout", "7"];
+    eventually("the queued join displays the copy", NOTICED, async || {
+        let error = hosts.try_run(3, &join).await.unwrap_err();
+        if error.contains("node 2: Copying the server of node 1") { Ok(()) } else { Err(error) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_is_reported_and_stalled_work_ends() {
     let cluster = cluster(2).await;
     let (origin, node) = (cluster.node(1), cluster.node(2));
@@ -106,6 +154,7 @@ async fn a_backlog_is_reported_and_stalled_work_ends() {
     assert!(process::wait_gone(checkpointer, NOTICED));
 
     let mut config = AgentConfig::of_node(&cluster.data().join("node-2")).unwrap().postgres;
+    logins_outlast_the_probe_timeout(config.clone()).await;
     config.start_timeout_ms = 3_000;
     config.settings.insert("restore_command".to_owned(), "sleep 600".to_owned());
     let signal = node.pgdata().join("recovery.signal");
@@ -114,4 +163,15 @@ async fn a_backlog_is_reported_and_stalled_work_ends() {
     assert!(error.contains("no progress for 3s"), "{error}");
     assert!(!is_running(&node.pgdata()));
     fs::remove_file(signal).unwrap();
+}
+
+async fn logins_outlast_the_probe_timeout(mut config: postgres::Config) {
+    config.probe_timeout_ms = 100;
+    config.settings.insert("pre_auth_delay".to_owned(), "1".to_owned());
+    let server = PrivateServer::start(config.clone()).await.unwrap();
+    let agent = postgres::new(config).unwrap().handle;
+    connect(server.target()).await.unwrap();
+    connect(&agent.for_operations().local()).await.unwrap();
+    assert!(connect(&agent.local()).await.is_err());
+    server.stop().await;
 }

@@ -9,7 +9,7 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 
 use crate::{NOTICED, shared, skip};
 
-/// The node on which a statement has run that says so in its last column.
+/// An expression for a statement's last column that returns the node on which the statement has run.
 const NODE: &str = "current_setting('cluster_name')";
 
 async fn one(session: &Session, sql: &str) -> String {
@@ -21,7 +21,7 @@ async fn primary(cluster: &Cluster) -> String {
     cluster.write_endpoint().value(&format!("select {NODE}")).await
 }
 
-/// A function and an operator that write what nobody sees by the words, and a table.
+/// A table, and a function and an operator whose writes are not apparent from the statement.
 async fn tables(cluster: &Cluster, schema: &str) {
     let sql = format!(
         "create schema {schema}; set search_path = {schema}; \
@@ -38,7 +38,7 @@ async fn tables(cluster: &Cluster, schema: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_are_spread_and_writes_are_at_the_primary() {
+async fn reads_are_balanced_and_writes_go_to_the_primary() {
     let cluster = shared().await;
     tables(&cluster, "split_spread").await;
     let primary = primary(&cluster).await;
@@ -73,11 +73,11 @@ async fn reads_are_spread_and_writes_are_at_the_primary() {
         let name = cluster.node(number).value(&format!("select {NODE}")).await;
         assert_eq!(one(&session, &hint).await, name);
     }
-    // What a session keeps is at the primary, and it with it.
+    // Session state is kept on the primary, and pins the session there.
     session.rows("create temp table mine as select 7 as a").await.unwrap();
     assert_eq!(one(&session, &format!("select a, {NODE} from mine")).await, format!("7|{primary}"));
     session.rows("drop table mine").await.unwrap();
-    // A transaction by its first statement.
+    // A transaction is routed by its first statement.
     session.rows("set synapsedb.route = 'node 3'; ").await.unwrap();
     let third = cluster.node(3).value(&format!("select {NODE}")).await;
     session.rows("begin read only").await.unwrap();
@@ -98,7 +98,7 @@ async fn reads_are_spread_and_writes_are_at_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_reads_what_it_has_written() {
+async fn a_session_reads_its_own_writes() {
     let cluster = shared().await;
     tables(&cluster, "split_own").await;
     let write = async |register: i32| {
@@ -127,13 +127,13 @@ async fn a_session_reads_what_it_has_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hidden_write_is_done_once_at_the_primary() {
+async fn a_hidden_write_runs_once_on_the_primary() {
     let cluster = shared().await;
     tables(&cluster, "split_hidden").await;
     let primary = primary(&cluster).await;
     let session = cluster.split_endpoint().session().await;
     session.rows("set search_path = split_hidden").await.unwrap();
-    // To a node that is not the primary, if it can be.
+    // To a node that is not the primary, if possible.
     let mut expected = 0;
     for text in ["select 1 |+| 2", "select 1 |+| 2", "select 2 |+| 1", "select 1; select 1 |+| 2"] {
         assert_eq!(one(&session, text).await, "3", "{text}");
@@ -148,7 +148,7 @@ async fn a_hidden_write_is_done_once_at_the_primary() {
     }
     assert_eq!(one(&session, "select count(*) from written").await, expected.to_string());
     cluster.assert_equal_rows().await;
-    // A function that is made anew, and may write from now on.
+    // A function that is redefined, and may write from now on.
     let text = "select split_hidden.fixed()";
     session.rows(text).await.unwrap();
     assert!(one(&session, "show synapsedb.last_route").await.contains(": read: "));
@@ -159,7 +159,7 @@ async fn a_hidden_write_is_done_once_at_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn psql_and_psycopg_go_through_it() {
+async fn psql_and_psycopg_work_through_the_split_endpoint() {
     let cluster = shared().await;
     tables(&cluster, "split_tools").await;
     let url = cluster.split_endpoint().url();
@@ -188,7 +188,7 @@ async fn psql_and_psycopg_go_through_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_is_shown_where_the_others_are() {
+async fn the_split_endpoint_appears_in_statistics_status_and_the_console() {
     let cluster = shared().await;
     let session = cluster.split_endpoint().session().await;
     session.rows("select 1").await.unwrap();

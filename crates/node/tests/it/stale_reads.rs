@@ -1,6 +1,6 @@
-//! What is promised of reads holds while an applier is paused and a node is lost: a session sees what it has written
-//! and never less than before, a global read all that was acknowledged to anybody. The same harness shows that weaker
-//! levels promise less, so that it can fail.
+//! The read guarantees hold while an apply worker is paused and a node is lost: a session sees its own writes and never
+//! less than before, and a global read sees every acknowledged write. The same harness shows that weaker levels
+//! guarantee less, which proves that it can fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use tokio::task::JoinSet;
 
 use crate::{NOTICED, binary, failover};
 
-/// How long each level is tried at least.
+/// The minimum duration of the test of each level.
 const TRIED: Duration = Duration::from_secs(4);
-/// How many answered reads each level must have, which a busy machine needs longer for.
+/// How many successful reads each level must have, which takes longer on a busy machine.
 const ENOUGH: u64 = 60;
-/// How long each level is tried at most.
+/// The maximum duration of the test of each level.
 const TRIED_AT_MOST: Duration = Duration::from_secs(60);
-/// How long an applier is paused at a time.
+/// How long an apply worker is paused at a time.
 const PAUSED: Duration = Duration::from_millis(900);
-/// Registers, each written by one task alone; in the first one's writes all are interested.
+/// Registers, each written by a single task; all tasks observe the writes of the first register.
 const REGISTERS: usize = 5;
 
-/// What a level has shown.
+/// The results of one level.
 #[derive(Debug, Default)]
 struct Tally {
     reads: u64,
@@ -34,7 +34,7 @@ struct Tally {
     not_own: u64,
     /// Reads that showed less than an earlier one of their session.
     back: u64,
-    /// Reads that did not show what had been acknowledged to somebody before they began.
+    /// Reads that missed a write that had been acknowledged to any client before they began.
     missed: u64,
     /// Errors by their code; a lost connection has none.
     errors: BTreeMap<String, u64>,
@@ -59,7 +59,7 @@ struct World {
     level: &'static str,
     /// By register, the last value whose write was acknowledged.
     acknowledged: [AtomicU64; REGISTERS],
-    /// How many reads were answered.
+    /// How many reads succeeded.
     reads: AtomicU64,
     over: AtomicBool,
 }
@@ -82,7 +82,7 @@ impl Client {
         Self { world, server, session: None, register, written: 0, seen: 0, tally }
     }
 
-    /// Runs a statement; a session that is lost is replaced by one that has promised nothing yet.
+    /// Runs a statement; a lost session is replaced by a new session that has no guarantees yet.
     async fn run(&mut self, sql: &str) -> Option<Vec<String>> {
         if self.session.as_ref().is_none_or(|session| session.is_closed()) {
             let session = self.server.try_session().await.ok()?;
@@ -150,7 +150,7 @@ async fn carries(mut writer: Client, mut reader: Client) -> Tally {
             && let Some(token) = writer.run("show synapsedb.token").await
             && reader.run(&format!("set synapsedb.token = '{}'", token[0])).await.is_some()
         {
-            // The token goes with it, so this session must show what the other has written.
+            // The token is passed along, so this session must show what the other session has written.
             reader.written = value;
         }
         reader.read().await;
@@ -160,7 +160,7 @@ async fn carries(mut writer: Client, mut reader: Client) -> Tally {
     reader.tally
 }
 
-/// Only reads what somebody else writes.
+/// Only reads what another client writes.
 async fn watches(mut client: Client) -> Tally {
     while !client.is_over() {
         client.read().await;
@@ -169,22 +169,22 @@ async fn watches(mut client: Client) -> Tally {
     client.tally
 }
 
-/// Holds what a node applies back, as long as the session lives: it locks what all others have just written.
+/// Blocks a node's apply workers while the session lasts, by locking a table that all other nodes then write.
 async fn pause(cluster: &Cluster, paused: &Node) -> Session {
     let lock = paused.session().await;
     lock.rows("begin; lock table gate in access exclusive mode").await.unwrap();
     for node in cluster.nodes().iter().filter(|node| node.number() != paused.number()) {
         let sql = format!("update gate set v = v + 1 where id = {}", node.number());
-        // One of them may be away just now.
+        // One of the nodes may be down at the moment.
         let _ = node.server().try_rows(&sql).await;
     }
     lock
 }
 
-/// So often the level that promises nothing is tried until something stale was read.
+/// The maximum number of attempts to observe a stale read at the level without guarantees.
 const EVENTUAL_TRIES: u32 = 3;
 
-/// Tries a level while one node's applier is paused again and again and another node's server is lost.
+/// Tests a level while one node's apply worker is repeatedly paused and another node's server is lost.
 async fn tried(cluster: &Cluster, level: &'static str, paused: &Node, lost: &Node) -> Tally {
     cluster.node(1).sql("update register set v = 0").await;
     let zeros = vec!["0"; REGISTERS];
@@ -236,7 +236,7 @@ async fn tried(cluster: &Cluster, level: &'static str, paused: &Node, lost: &Nod
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_show_what_their_level_promises() {
+async fn reads_meet_the_guarantees_of_their_consistency_level() {
     let cluster = binary().lay_out(3);
     for node in cluster.nodes() {
         node.configure("router.read_lag_max_ms", 4_000);
@@ -272,7 +272,7 @@ async fn reads_show_what_their_level_promises() {
     let global = tried(&cluster, "global", paused, lost).await;
     assert_eq!((global.not_own, global.back, global.missed), (0, 0, 0), "{global:?}");
 
-    // On a machine full of other tests the clients may seldom meet the paused node.
+    // On a machine busy with other tests, the clients may rarely reach the paused node.
     let mut eventual = tried(&cluster, "eventual", paused, lost).await;
     for _ in 1..EVENTUAL_TRIES {
         if eventual.not_own == 0 || eventual.back == 0 {
@@ -285,12 +285,12 @@ async fn reads_show_what_their_level_promises() {
     a_silent_member_is_named_and_its_tokens_hold(&cluster, primary).await;
 }
 
-/// So long every router takes at most to hear how far a node is behind: a few `replication.probe_interval_ms`.
+/// The longest time until every router learns of a node's lag: a few `replication.probe_interval_ms`.
 const HEARD: Duration = Duration::from_secs(3);
 
-/// Its lag is above `router.read_lag_max_ms`: sessions leave it, and are told.
+/// When a node's lag exceeds `router.read_lag_max_ms`, sessions leave the node and are informed.
 async fn a_node_that_is_far_behind_is_not_read_from(cluster: &Cluster, paused: &Node) {
-    // Were all of them behind, all would be read from; and what was behind before it is paused catches up.
+    // If all nodes lagged, all would serve reads; and a node that lags before it is paused catches up.
     cluster.assert_equal_rows().await;
     let old =
         "select node from synapsedb.probe where clock_timestamp() - written_at > interval '3 s'";
@@ -298,7 +298,7 @@ async fn a_node_that_is_far_behind_is_not_read_from(cluster: &Cluster, paused: &
         eventually("it has heard of every node", NOTICED, async || node.shows(old, &[]).await)
             .await;
     }
-    // What the routers have heard of it may still be from before.
+    // The routers' information about the node may still be outdated.
     tokio::time::sleep(HEARD).await;
     let number = paused.number();
     let lock = pause(cluster, paused).await;
@@ -319,7 +319,7 @@ async fn a_node_that_is_far_behind_is_not_read_from(cluster: &Cluster, paused: &
         }
     })
     .await;
-    // Every worker of every router has to hear it.
+    // Every worker of every router has to learn of the lag.
     tokio::time::sleep(HEARD).await;
     for _ in 0..100 {
         let session = cluster.read_endpoint().session().await;
@@ -346,15 +346,15 @@ pub async fn statistics(cluster: &Cluster) -> std::io::Result<String> {
     Ok(page)
 }
 
-/// Nobody knows what a member has acknowledged that does not answer: a global read says so, others go on, also those
-/// that must see what is known to have come from it.
+/// The commits that an unresponsive member has acknowledged are unknown. A global read reports that, while other reads
+/// continue, including those that must see that member's known commits.
 async fn a_silent_member_is_named_and_its_tokens_hold(cluster: &Cluster, lost: &Node) {
     let write = cluster.write_endpoint().session().await;
     write.rows("update register set v = 1000000 where id = 0").await.unwrap();
     let token = write.rows("show synapsedb.token").await.unwrap().remove(0);
     assert!(token.contains(&format!("{}=", lost.number())), "{token}");
     cluster.all_show("select v from register where id = 0", &["1000000"]).await;
-    // So long that every agent has heard how far it was.
+    // Long enough for every agent to learn the member's position.
     tokio::time::sleep(Duration::from_secs(1)).await;
     failover::resume(cluster).await;
     lost.kill_agent();
@@ -381,7 +381,7 @@ async fn a_silent_member_is_named_and_its_tokens_hold(cluster: &Cluster, lost: &
         if error.code().code() != "SY002" || !named {
             return Err(format!("{error}"));
         }
-        // The session goes on.
+        // The session continues.
         for sql in ["set synapsedb.consistency = session", "select count(*) from register"] {
             session.rows(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
         }

@@ -1,4 +1,4 @@
-//! The primary changes: because somebody wants it, and then no client notices more than a short wait.
+//! A planned change of the primary, of which clients notice only a short wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use crate::NOTICED;
 use crate::failover::{make_primary, says};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switchover_costs_no_client_an_error() {
+async fn a_switchover_causes_no_client_errors() {
     let cluster = crate::failover::patient_cluster().await;
     cluster.node(1).sql("create table counted (n bigint primary key, v bigint not null)").await;
     cluster.node(1).sql("insert into counted values (1, 0)").await;
@@ -72,7 +72,7 @@ async fn a_switchover_waits_for_prepared_transactions() {
     cluster.all_show("select cents from account", &["75"]).await;
 }
 
-/// What load balancers and tools ask.
+/// The routes that load balancers and tools query.
 async fn patronis_routes(cluster: &Cluster) {
     let status = async |node: u16, path: &str| {
         cluster.node(node).try_http(HttpPort::Raft, path).await.unwrap().0
@@ -92,7 +92,7 @@ async fn patronis_routes(cluster: &Cluster) {
     assert_eq!(roles, ["leader", "replica", "replica"]);
 }
 
-/// Node 1 is the primary and does not answer; anybody can read why another one follows.
+/// Node 1 is the primary and does not respond; the reason for its replacement is available to any reader.
 async fn one_that_fails_is_replaced(cluster: &Cluster) {
     cluster.node(1).stop();
     eventually("another node is the primary", NOTICED, async || {

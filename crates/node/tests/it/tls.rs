@@ -1,4 +1,4 @@
-//! Strangers: whoever shows no certificate, an expired one or one of another authority is refused and counted.
+//! A peer with no certificate, an expired certificate or a certificate of another CA is refused and counted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::{NOTICED, binary, cluster, shared};
 
 type Pair = (CertificateDer<'static>, PrivateKeyDer<'static>);
 
-/// Tries to talk to a node's peers port as whoever holds `pair`, and returns how many bytes it answers.
+/// Connects to a node's peer port with the key pair `pair`, and returns the number of bytes in the response.
 async fn knock(node: &Node, ca: &Path, pair: Option<Pair>) -> usize {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -34,7 +34,7 @@ async fn knock(node: &Node, ca: &Path, pair: Option<Pair>) -> usize {
     let _ = stream.write_all(&[0, 0, 0, 2, b'{', b'}']).await;
     let mut answer = Vec::new();
     let reading = tokio::time::timeout(NOTICED, stream.read_to_end(&mut answer));
-    // The answer is an alert, an end, or a refusal in words; never a service.
+    // The response is an alert, a disconnect or an error message; the request is never served.
     let _ = reading.await.expect("a stranger is not kept waiting");
     answer.len()
 }
@@ -58,7 +58,7 @@ fn pair_of(folder: &Path) -> Pair {
     (certificate, PrivateKeyDer::from_pem_file(folder.join("node.key")).unwrap())
 }
 
-/// A certificate of the cluster's own authority for node 2 that was valid only in the past.
+/// A certificate of the cluster's own CA for node 2 that was valid only in the past.
 fn expired_pair(data: &Path, cluster_id: &str) -> Pair {
     let read = |name: &str| std::fs::read_to_string(data.join("ca").join(name)).unwrap();
     let key = KeyPair::from_pem(&read("ca.key")).unwrap();
@@ -83,7 +83,7 @@ fn cluster_id(data: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_is_refused_and_counted() {
+async fn a_peer_without_a_valid_certificate_is_refused_and_counted() {
     let cluster = shared().await;
     let node = cluster.node(1);
     let ca = cluster.data().join("ca/ca.crt");
@@ -106,7 +106,7 @@ async fn a_stranger_is_refused_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_are_no_tls_are_refused() {
+async fn non_tls_data_is_refused() {
     let cluster = shared().await;
     let node = cluster.node(2);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xff; 4096], b""] {
@@ -150,7 +150,7 @@ async fn an_agent_with_the_certificate_of_another_node_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_authority_is_exchanged_while_an_agent_runs() {
+async fn the_ca_is_replaced_while_an_agent_runs() {
     let cluster = cluster(2).await;
     let read = |file: &Path| std::fs::read_to_string(file).unwrap();
     let layout: serde_json::Value =
@@ -179,7 +179,7 @@ async fn the_authority_is_exchanged_while_an_agent_runs() {
             .unwrap();
         assert_eq!(read(&tls.join("ca.crt")), both);
     }
-    // Node 2 knows only the new one from now on; node 1 is never started anew.
+    // From now on node 2 trusts only the new CA; node 1 is never restarted.
     cluster.node(2).stop();
     std::fs::copy(new.join("ca.crt"), cluster.node(2).folder().join("tls/ca.crt")).unwrap();
     cluster.start().await;

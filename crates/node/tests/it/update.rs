@@ -1,4 +1,4 @@
-//! Nodes under a supervisor get other programs while the cluster serves.
+//! Nodes under a supervisor get new binaries while the cluster stays available.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use tokio_postgres::NoTls;
 use crate::failover::says;
 use crate::{NOTICED, binary, skip};
 
-/// Names the programs of two major versions of PostgreSQL: `OLDER:NEWER`.
+/// Names the binaries of two major versions of PostgreSQL: `OLDER:NEWER`.
 pub(crate) const UPGRADE: &str = "SYNAPSEDB_TEST_UPGRADE";
 
 /// A cluster that `synapsedb up` runs, from a file that can be replaced.
@@ -51,7 +51,7 @@ impl Supervised {
         self.installed.path().join("synapsedb")
     }
 
-    /// Runs a command beside a client that does something again and again; answers how often.
+    /// Runs a command while a client repeats an action, and returns the number of repetitions.
     async fn beside(&self, arguments: &[&str], client: impl AsyncFn()) -> u32 {
         let mut command = Command::new(binary().path());
         command.args(arguments).arg("--data").arg(self.cluster.data());
@@ -75,7 +75,7 @@ impl Drop for Supervised {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_ended() {
+async fn servers_restart_transparently_a_bad_agent_is_rolled_back_and_a_frozen_agent_is_killed() {
     let supervised = Supervised::start(|_| {}).await;
     let cluster = &supervised.cluster;
     let before = cluster.node(1).value("select now()").await;
@@ -115,7 +115,7 @@ async fn servers_restart_unnoticed_a_bad_agent_goes_back_and_a_frozen_one_is_end
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_keep_their_sessions_while_all_agents_are_exchanged() {
+async fn clients_keep_their_sessions_while_all_agents_are_replaced() {
     let supervised = Supervised::start(|_| {}).await;
     let cluster = &supervised.cluster;
     let agents =
@@ -186,7 +186,7 @@ async fn a_primary_that_lags_is_drained_before_its_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_update_ends_no_long_transaction_that_passes_the_agent() {
+async fn an_update_does_not_abort_a_long_transaction_routed_through_the_agent() {
     let cluster = binary().lay_out(1);
     cluster.command(&["up", "--detach", "--timeout", "300"]);
     let supervised = Supervised { cluster, installed: tempfile::tempdir().unwrap() };
@@ -221,7 +221,7 @@ async fn write_until_shutdown(cluster: &Cluster, node: u16) -> tokio::task::Join
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
+async fn a_major_upgrade_preserves_the_origin_of_every_row() {
     let named = std::env::var(UPGRADE).unwrap_or_default();
     let Some((older, newer)) = named.split_once(':') else {
         return skip(&format!("{UPGRADE} does not name two versions of PostgreSQL"));
@@ -242,7 +242,7 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
 
     first.agent_server().sql("create publication everything for all tables").await;
 
-    // What pg_upgrade refuses leaves the node as it was.
+    // If pg_upgrade refuses the upgrade, the node is unchanged.
     first.sql("create table refused (f regproc)").await;
     let one = ["update", "run", "--node", "1", "--bin-dir", newer];
     says(cluster, &one, "still runs PostgreSQL 15: pg_upgrade failed").await;
@@ -278,7 +278,37 @@ async fn nodes_get_a_newer_major_version_and_their_rows_keep_their_writers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_a_table_that_only_the_updated_agent_has_leave_the_quarantine_by_themselves() {
+async fn a_major_upgrade_runs_no_background_workers_and_archives_only_the_wal_of_the_node() {
+    let named = std::env::var(UPGRADE).unwrap_or_default();
+    let Some((older, newer)) = named.split_once(':') else {
+        return skip(&format!("{UPGRADE} does not name two versions of PostgreSQL"));
+    };
+    let cluster = binary().lay_out(1);
+    for (key, value) in [
+        ("bin_dir", older),
+        ("settings.shared_preload_libraries", "pg_prewarm"),
+        ("settings.archive_mode", "on"),
+        ("settings.archive_command", "echo archiving WAL >&2"),
+    ] {
+        cluster.node(1).configure(&format!("postgres.{key}"), value);
+    }
+    cluster.command(&["up", "--detach", "--timeout", "300"]);
+    let supervised = Supervised { cluster, installed: tempfile::tempdir().unwrap() };
+    let (cluster, node) = (&supervised.cluster, supervised.cluster.node(1));
+    cluster.command(&["update", "run", "--bin-dir", newer]);
+
+    let log = std::fs::read_to_string(node.folder().join("postgres.log")).unwrap();
+    let runs = log.split("database system is shut down");
+    let private: Vec<_> = runs.filter(|run| run.contains("too many background workers")).collect();
+    let archives: Vec<_> = private.iter().map(|run| run.contains("archiving WAL")).collect();
+    assert!(archives.ends_with(&[true, false]), "{log}");
+    let archivers = "select count(*) from pg_stat_activity where backend_type = 'archiver'";
+    assert_eq!(node.agent_server().value(archivers).await, "1");
+    assert_eq!(node.value("show max_worker_processes").await, "8");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rows_quarantined_for_a_table_of_a_newer_agent_are_retried_automatically() {
     let cluster = crate::cluster(2).await;
     let (updated, older) = (cluster.node(1).agent_server(), cluster.node(2).agent_server());
     let rename = |from, to| {
@@ -290,7 +320,7 @@ async fn rows_of_a_table_that_only_the_updated_agent_has_leave_the_quarantine_by
     updated.sql("insert into synapsedb.sequence_taken values ('public', 's', 9, 1, false)").await;
     let waiting = "select max(attempts) from synapsedb.quarantine";
     eventually("it cannot be applied", NOTICED, async || older.shows(waiting, &["2"]).await).await;
-    // As an older agent leaves it, which tries nothing again.
+    // This is the state left by an older agent, which does not retry.
     older
         .sql(&format!(
             "{}; update synapsedb.quarantine set attempts = 1",

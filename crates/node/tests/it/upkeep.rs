@@ -1,9 +1,9 @@
-//! What an agent does in its server by itself gets in no user's way.
+//! An agent's automatic maintenance of its server does not interfere with users.
 
 use crate::{cluster, shared};
 
-/// Statements that lock a table, its sequence or its role: each mode of a table's lock, and what changes what agents
-/// look after.
+/// Statements that lock a table, its sequence or its role: each table lock mode, and changes to the objects that agents
+/// maintain.
 const LOCKING: [&str; 13] = [
     "lock table $ in access share mode",
     "lock table $ in row exclusive mode",
@@ -20,14 +20,14 @@ const LOCKING: [&str; 13] = [
     "alter role $_role connection limit 7",
 ];
 
-/// Long enough that the agent looks at the sequences in a good part of the transactions.
+/// Long enough that the agent checks the sequences during many of the transactions.
 const HELD: &str = "select pg_sleep(0.03)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_by_itself_may_lock_anything_in_any_order() {
+async fn a_single_client_can_lock_objects_in_any_order_without_deadlock() {
     let cluster = shared().await;
     let session = cluster.node(1).agent_server().session().await;
-    // It looks for a deadlock sooner than an agent does, and so would be its victim.
+    // The session checks for a deadlock sooner than an agent does, and so would be the victim.
     let begin = "set deadlock_timeout = '500ms';
                  create role upkeep_one_role; create role upkeep_two_role;
                  create table upkeep_one (id serial primary key, v int);
@@ -49,7 +49,7 @@ async fn a_client_by_itself_may_lock_anything_in_any_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_restarts_beside_an_open_migration() {
+async fn an_agent_restarts_while_a_migration_is_open() {
     let cluster = cluster(3).await;
     let node = cluster.node(2);
     let migration = node.server().session().await;

@@ -178,7 +178,7 @@ async fn vectors_round_trip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_value_that_was_not_touched_is_kept() {
+async fn an_unchanged_large_value_is_kept() {
     let cluster = shared().await;
     cluster.node(1).sql("create table toasted (id int primary key, big text, small int)").await;
     // Random text does not compress: it is stored out of line and not sent again when another column changes.
@@ -211,7 +211,7 @@ async fn generated_columns_are_generated_everywhere() {
     cluster.all_show("select a, b from generated", &["4|8"]).await;
 }
 
-/// Such a value is its object's name, which is looked for on each node.
+/// Such a value is its object's name, which is looked up on each node.
 #[tokio::test(flavor = "multi_thread")]
 async fn names_of_objects_round_trip() {
     let cluster = shared().await;
@@ -235,7 +235,7 @@ async fn names_of_objects_round_trip() {
 
 /// A `"char"` is a byte, and need not be a character.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_byte_that_is_no_character_round_trips() {
+async fn a_non_ascii_char_byte_round_trips() {
     let cluster = shared().await;
     cluster
         .node(1)

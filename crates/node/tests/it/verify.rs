@@ -1,4 +1,4 @@
-//! `synapsedb verify`: nothing is called different that is on its way, all that differs is found, and repairs mend it.
+//! `synapsedb verify`: rows in flight are not reported, every difference is found, and repairs remove the differences.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::{NOTICED, agent, binary, shared, unverified_cluster};
 
 mod cancelled;
 
-/// What makes a session one whose changes the agents do not see.
+/// The statements that hide a session's changes from the agents.
 const ORIGIN: &str = "select pg_replication_origin_create('synapsedb_settle')
     where not exists (select from pg_replication_origin where roname = 'synapsedb_settle');
     set session_replication_role = replica;
@@ -25,7 +25,7 @@ static ALONE: Mutex<()> = Mutex::const_new(());
 /// A session whose changes the agents do not see: what a defect of replication would leave behind.
 pub(crate) async fn behind_the_back(node: &Node) -> Session {
     let session = agent(node).session().await;
-    // The session before may still be ending.
+    // The previous session may still be exiting.
     eventually("the origin is free", NOTICED, async || {
         let taken = session.rows(ORIGIN).await;
         taken.map(|_| ()).map_err(|error| synapsedb_dev::client::words(&error))
@@ -39,7 +39,7 @@ pub(crate) async fn spoil(node: &Node, sql: &str) {
     behind_the_back(node).await.rows(sql).await.unwrap();
 }
 
-/// Rows that every node writes all the time, and rows that come and go.
+/// Rows that every node writes continuously, and rows that are inserted and deleted.
 async fn hot_rows(cluster: &Cluster) -> JoinSet<()> {
     cluster
         .node(1)
@@ -109,7 +109,7 @@ fn found(table: &Value) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_differs_is_named_and_mended() {
+async fn verify_reports_and_repairs_divergent_rows() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster
@@ -144,7 +144,7 @@ async fn what_differs_is_named_and_mended() {
     );
     assert_eq!(table(&job)["faults"]["3"]["missing"], 2, "{job:#}");
 
-    // Without --yes and without a terminal nothing is set.
+    // Without --yes and without a terminal, nothing is repaired.
     let output = binary().run(&[
         "verify",
         "--data",
@@ -169,7 +169,7 @@ async fn what_differs_is_named_and_mended() {
         node.shows("select count(*), sum(twice) from verified", &["1001|1011000"]).await.unwrap();
     }
     the_log_has_both_rows(&cluster, &written).await;
-    // What is written next reaches everybody.
+    // Subsequent writes reach all nodes.
     cluster.node(3).sql("update verified set v = 'next' where id in (7, 500, 5000)").await;
     cluster.all_show("select count(*) from verified where v = 'next'", &["3"]).await;
     let (code, job) = verify(&cluster, &["verified"]);
@@ -188,7 +188,7 @@ async fn the_log_has_both_rows(cluster: &Cluster, written: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_one_node_has_alone_can_be_deleted_by_a_repair() {
+async fn a_repair_can_delete_rows_that_exist_on_only_one_node() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster.node(1).sql("create table lonely (id int primary key, v int unique)").await;
@@ -213,7 +213,7 @@ async fn rows_that_one_node_has_alone_can_be_deleted_by_a_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_type_is_compared_and_set() {
+async fn every_type_is_compared_and_repaired() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster
@@ -265,7 +265,7 @@ async fn every_type_is_compared_and_set() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_dropped_or_altered_meanwhile_is_no_difference() {
+async fn a_table_dropped_or_altered_during_verification_is_not_a_difference() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster
@@ -306,7 +306,7 @@ async fn what_is_dropped_or_altered_meanwhile_is_no_difference() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keyless_and_different_tables_are_told_apart() {
+async fn differences_in_keyless_tables_and_in_table_definitions_are_reported() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster
@@ -322,7 +322,7 @@ async fn keyless_and_different_tables_are_told_apart() {
     let (code, job) = verify(&cluster, &["verified_keyless"]);
     assert_eq!(code, 0, "{job:#}");
     assert_eq!((&table(&job)["keyless"], &table(&job)["rows"]), (&true.into(), &100.into()));
-    // As many rows, one of them another one.
+    // The same number of rows, one of which differs.
     spoil(
         cluster.node(3),
         "update verified_keyless set b = 'y' where ctid = (select min(ctid) from verified_keyless)",
@@ -349,7 +349,7 @@ async fn keyless_and_different_tables_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_equal_cluster_is_equal_while_it_is_written_and_a_large_table_takes_bounded_time() {
+async fn verify_finds_no_differences_under_load_and_checks_a_large_table_in_bounded_time() {
     let cluster = unverified_cluster(3).await;
     cluster
         .node(1)
@@ -407,7 +407,7 @@ async fn an_equal_cluster_is_equal_while_it_is_written_and_a_large_table_takes_b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_away_is_said_and_the_others_are_compared() {
+async fn an_unreachable_node_is_reported_and_the_other_nodes_are_compared() {
     let cluster = unverified_cluster(3).await;
     cluster
         .node(1)

@@ -45,7 +45,7 @@ async fn an_apply_error_that_repeats_is_reported(cluster: &Cluster) {
     cluster.node(1).sql("create table t (id int primary key)").await;
     cluster.all_show("select count(*) from t", &["0"]).await;
     let peer = cluster.node(2);
-    // The session ends whenever it applies a row, which says nothing about the row.
+    // The session ends whenever it applies a row, which does not indicate a problem with the row.
     let crash = "create table public.switch (is_on bool primary key); insert into public.switch values (true);
         create function public.crash() returns trigger language plpgsql security definer as $$ begin
             if (select is_on from public.switch) then

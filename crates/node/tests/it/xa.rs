@@ -74,7 +74,7 @@ async fn wait_terms_pruned(bank: &Bank) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forced_switchover_leaves_transactions_that_commit_roll_back_or_conflict_whole() {
+async fn prepared_transactions_are_resolved_atomically_after_a_forced_switchover() {
     let bank = Bank::start(3, |_| {}).await;
     make_primary(&bank, 1).await;
     let (old, endpoint) = (bank.node(1), bank.endpoint(bank.node(2)));

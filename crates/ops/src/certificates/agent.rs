@@ -32,6 +32,8 @@ pub(super) struct Agent {
     /// See [`CertificateStatus::error`].
     pub(super) error: Mutex<Option<String>>,
     pub(super) warnings: Mutex<Vec<String>>,
+    /// The contents of the trust file, the certificate and the key when they were last found usable.
+    pub(super) usable_files: Mutex<Option<[Vec<u8>; 3]>>,
 }
 
 impl Agent {
@@ -47,6 +49,7 @@ impl Agent {
             completed: Mutex::default(),
             error: Mutex::default(),
             warnings: Mutex::default(),
+            usable_files: Mutex::default(),
         });
         cluster.peers.serve_json(STATUS, &agent, |agent, _, (): ()| async move {
             agent.blocking(Self::status).await.map_err(|error| format!("{error:#}"))

@@ -1,4 +1,5 @@
-//! Fetches the shared CA key, completes the phases of a rotation on this node, and warns of expiring certificates.
+//! Fetches the shared CA key, completes the phases of a rotation on this node, and warns of expiring or unusable
+//! certificates.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +33,7 @@ pub(super) async fn run(agent: Arc<Agent>) {
             _ => Ok(false),
         };
         record_error(&agent, done.as_ref().err());
-        if let Ok(warnings) = agent.blocking(expiry_warnings).await {
+        if let Ok(warnings) = agent.blocking(|agent| Ok(warnings(agent))).await {
             *agent.warnings.lock() = warnings;
         }
         let retries = !matches!(done, Ok(true)) && changed_at.elapsed() < INTERVAL;
@@ -100,14 +101,27 @@ async fn complete(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
     Ok(())
 }
 
-fn expiry_warnings(agent: &Agent) -> Result<Vec<String>> {
+fn warnings(agent: &Agent) -> Vec<String> {
     let mut warnings = Vec::new();
-    if agent.files.issuing_ca()?.days_left() < WARNING_DAYS {
+    if let Err(error) = check_node_files(agent) {
+        warnings.push(format!(
+            "could not load the node certificate: {error:#}. The previous files remain in use; correct the files \
+             before the agent restarts"
+        ));
+    }
+    let chain = Certificate::read_all(&agent.files.certificate).unwrap_or_default();
+    if chain.iter().skip(1).any(|ca| ca.days_left() < WARNING_DAYS) {
+        warnings.push(format!(
+            "an intermediate certificate in {} has expired or expires within {WARNING_DAYS} days: replace the file",
+            agent.files.certificate.display()
+        ));
+    }
+    if agent.files.issuing_ca().is_ok_and(|ca| ca.days_left() < WARNING_DAYS) {
         warnings.push(format!(
             "the CA has expired or expires within {WARNING_DAYS} days: replace it; see `synapsedb doctor`"
         ));
     }
-    let Some(files) = &agent.endpoint_certificate else { return Ok(warnings) };
+    let Some(files) = &agent.endpoint_certificate else { return warnings };
     if Certificate::read(&files.certificate).is_ok_and(|it| it.days_left() < WARNING_DAYS) {
         warnings.push(format!(
             "the endpoint certificate {} has expired or expires within {WARNING_DAYS} days: replace the file",
@@ -118,5 +132,16 @@ fn expiry_warnings(agent: &Agent) -> Result<Vec<String>> {
             "could not load the endpoint certificate: {error:#}. Correct the files; no restart is needed"
         ));
     }
-    Ok(warnings)
+    warnings
+}
+
+/// Loads the node's files, unless they are known to be usable.
+fn check_node_files(agent: &Agent) -> Result<()> {
+    let tls::Config { ca, certificate, key, .. } = &agent.files;
+    let contents = Some([ca, certificate, key].map(|file| std::fs::read(file).unwrap_or_default()));
+    if *agent.usable_files.lock() != contents {
+        agent.cluster.tls.reload()?;
+        *agent.usable_files.lock() = contents;
+    }
+    Ok(())
 }

@@ -1,10 +1,11 @@
 //! Queries the agents of a cluster, and requests membership changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use reqwest::Method;
 use serde_json::{Value, json};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::raft::api::ChangeBody;
@@ -13,21 +14,26 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::state::{ClusterState, Maintenance, MemberStatus};
 
+use super::http::Request;
 use super::progress::{Progress, waiting};
 use super::wait::ClusterWait;
 use super::{api, health};
 use crate::layout::{self, Cluster, Node};
 
-/// How often is looked whether something is done.
+/// The route that waits until a node has decoded its earlier commits.
+pub(crate) const DECODED_ROUTE: &str = "/operations/decoded";
+/// Longer than the wait of [`DECODED_ROUTE`].
+const DECODED_TIMEOUT: Duration = Duration::from_secs(8);
+/// The polling interval of waits.
 const POLL: Duration = Duration::from_millis(250);
-/// How often a change is tried that no majority has agreed to.
+/// The number of attempts for a change that a majority has not accepted.
 const TRIES: u32 = 5;
-/// How long a node that is to be copied may be not ready before the user is told.
+/// How long a source node may be unready before that is reported to the user.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an operation that needs all members waits for one that does not respond.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the agents may be without a leader before the user is told.
+/// How long the agents may be without a leader before that is reported to the user.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads a cluster directory, and adds the nodes that have joined or moved on other hosts.
@@ -35,7 +41,7 @@ pub fn load_cluster(data: &Path) -> Result<Cluster> {
     let mut cluster = layout::load(data)?;
     if cluster.is_spread()
         && let Some(state) = Agents::new(&cluster).state_now()
-        && (cluster.learn(&state) | cluster.follow_moves(&state))
+        && cluster.refresh(&state)
     {
         // A user who may not write the file learns the members again next time.
         let _ = layout::save(&cluster);
@@ -54,7 +60,7 @@ impl<'a> Agents<'a> {
         Self { cluster }
     }
 
-    /// What each agent that answers has applied of what the cluster agreed.
+    /// The cluster state that each responding agent has applied.
     pub fn states(&self) -> BTreeMap<NodeId, ClusterState> {
         let ask = |node: &Node| {
             let body = json(node, "/raft/status").ok()?;
@@ -76,7 +82,7 @@ impl<'a> Agents<'a> {
         serde_json::from_value(newest["state"].take()).ok()
     }
 
-    /// [`Agents::state_now`], after a change of the leader as soon as there is the next one.
+    /// Like [`Agents::state_now`], but waits for the next leader during a leader change.
     pub fn state(&self) -> Result<ClusterState> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
@@ -94,7 +100,7 @@ impl<'a> Agents<'a> {
         }
     }
 
-    /// Has the cluster expect a node with this identity, whose data is about to be copied.
+    /// Admits a node with this identity to the cluster, before its data is copied.
     pub fn admit(&self, node: &Node, identity: &Identity) -> Result<()> {
         self.change(&ChangeBody::Admit {
             node: node.id,
@@ -104,7 +110,7 @@ impl<'a> Agents<'a> {
         })
     }
 
-    /// Has the cluster agree to a change of its members.
+    /// Commits a membership change.
     pub fn change(&self, change: &ChangeBody) -> Result<()> {
         let body = serde_json::to_value(change)?;
         let mut failed = anyhow!("no agent responds");
@@ -145,9 +151,20 @@ impl<'a> Agents<'a> {
         progress: &mut dyn Progress,
         what: &str,
         timeout: impl Into<Timeout>,
+        check: impl FnMut(&Self) -> Result<()>,
+    ) -> Result<()> {
+        self.wait_with(progress, what, ClusterWait::new(self.cluster, timeout.into()), check)
+    }
+
+    /// Like [`Self::wait`], with a wait that the caller has prepared.
+    pub(crate) fn wait_with(
+        &self,
+        progress: &mut dyn Progress,
+        what: &str,
+        mut wait: ClusterWait,
         mut check: impl FnMut(&Self) -> Result<()>,
     ) -> Result<()> {
-        let (started, mut wait) = (Instant::now(), ClusterWait::new(self.cluster, timeout.into()));
+        let started = Instant::now();
         loop {
             let Err(why) = check(self) else { return Ok(()) };
             progress.report(&wait.progress(&waiting(what, &why, started)));
@@ -174,7 +191,7 @@ impl<'a> Agents<'a> {
         })
     }
 
-    /// Whether every member but `not` knows `node` in this status.
+    /// Whether every member except `not` has recorded this status for `node`.
     pub fn all_know(&self, node: NodeId, status: MemberStatus, not: NodeId) -> Result<()> {
         let states = self.states();
         for (member, _) in self.others(&states, not)? {
@@ -187,11 +204,12 @@ impl<'a> Agents<'a> {
         Ok(())
     }
 
-    /// Whether the other agents that answer are no majority of those that vote.
+    /// Whether the responding voters other than `gone` are not a majority.
     pub fn few_without(&self, gone: NodeId, state: &ClusterState) -> bool {
         let voters: Vec<NodeId> = state
             .present()
             .filter(|(_, member)| !member.is_unfinished_join())
+            .filter(|(_, member)| member.status != MemberStatus::Leaving)
             .map(|(node, _)| node)
             .collect();
         let answers = self.states();
@@ -199,14 +217,73 @@ impl<'a> Agents<'a> {
         others.count() <= voters.len() / 2
     }
 
-    /// Whether all members but `gone` have received and applied the same of it; answers up to where. With `through`
-    /// that must reach at least so far.
+    /// The nodes whose transactions are in the data of a restored cluster, but which the cluster does not know. A new
+    /// node must not take such an ID, because the members would resume its stream at the former node's position.
+    pub(crate) fn former_nodes(&self, state: &ClusterState) -> Result<BTreeSet<NodeId>> {
+        if self.cluster.restored.is_none() {
+            return Ok(BTreeSet::new());
+        }
+        let active = self.cluster.nodes.iter().filter(|node| state.active(node.id).is_some());
+        let status = active
+            .filter_map(|node| json(node, "/replication/status").ok())
+            .find(|status| status["prepared"] == true)
+            .context(
+                "could not choose a node ID, because no member has started replication. Nothing was changed. Check \
+                 `synapsedb status`",
+            )?;
+        let origins = status["applied"].as_object().into_iter().flat_map(serde_json::Map::keys);
+        let is_unknown =
+            |id: &NodeId| !state.members.contains_key(id) && self.cluster.node(id.get()).is_err();
+        Ok(origins.filter_map(|origin| origin.parse().ok()).filter(is_unknown).collect())
+    }
+
+    /// Checks that all members except `gone` have received and applied its transactions up to the same position, which
+    /// must be at least `through`. Returns that position.
     pub fn equal(&self, gone: NodeId, through: Lsn) -> Result<Lsn> {
         let others = self.others(&self.states(), gone)?;
         self.equal_among(others.into_iter().map(|(member, _)| member), gone, through)
     }
 
-    /// As [`Agents::equal`], of these members.
+    /// As [`Agents::equal`], for a removal.
+    pub(crate) fn equal_among_remaining(&self, gone: NodeId, through: Lsn) -> Result<Lsn> {
+        self.equal_among(self.remaining(gone)?.into_iter(), gone, through)
+    }
+
+    /// Waits until the members that the removal of `gone` needs respond.
+    pub(crate) fn await_remaining(
+        &self,
+        gone: NodeId,
+        timeout: Timeout,
+        progress: &mut dyn Progress,
+    ) -> Result<()> {
+        self.wait(
+            progress,
+            "Contacting the other nodes",
+            timeout.at_most(CONTACT_TIMEOUT),
+            |agents| agents.remaining(gone).map(drop),
+        )
+    }
+
+    /// The members that the removal of `gone` needs, if all respond. It omits unresponsive members that are being
+    /// removed too, because the removals of two lost nodes would otherwise wait for each other.
+    fn remaining(&self, gone: NodeId) -> Result<Vec<NodeId>> {
+        let (states, mut remaining) = (self.states(), Vec::new());
+        for (member, status) in self.others(&states, gone)? {
+            let problem = match status {
+                _ if states.contains_key(&member) => {
+                    remaining.push(member);
+                    continue;
+                }
+                MemberStatus::Leaving | MemberStatus::Removed => continue,
+                MemberStatus::Joining => "has not finished its copy; if it cannot finish",
+                MemberStatus::Active => "does not respond; start it or, if it is lost",
+            };
+            bail!("node {member} {problem}, run `synapsedb node part {member}`");
+        }
+        Ok(remaining)
+    }
+
+    /// Like [`Agents::equal`], for the given members.
     pub fn equal_among(
         &self,
         members: impl Iterator<Item = NodeId>,
@@ -262,12 +339,36 @@ impl<'a> Agents<'a> {
         }
     }
 
-    /// Where the WAL of a node has been read; nothing when its agent does not answer.
+    /// The position up to which a node's WAL has been read; `None` if its agent does not respond.
     pub fn published(&self, node: NodeId) -> Option<Lsn> {
         let body = json(self.cluster.node(node.get()).ok()?, "/replication/status").ok()?;
         let publisher = body.get("publisher")?;
         publisher.get("running")?.as_bool().filter(|running| *running)?;
         publisher.get("read_lsn")?.as_str()?.parse().ok()
+    }
+
+    /// A position after all earlier commits of a node, or `None` if its agent or its publisher is not running.
+    ///
+    /// # Errors
+    /// The node is still decoding those commits.
+    pub(crate) fn decoded(&self, id: NodeId) -> Result<Option<Lsn>> {
+        let Ok(node) = self.cluster.node(id.get()) else { return Ok(None) };
+        match Request::new(Method::GET, node, node.ports.raft, DECODED_ROUTE).send(DECODED_TIMEOUT)
+        {
+            Ok((200, body)) => {
+                let body: Value = serde_json::from_str(&body)?;
+                Ok(Some(body["lsn"].as_str().unwrap_or_default().parse()?))
+            }
+            // The agent of an earlier release.
+            Ok((404, _)) => Ok(self.published(id)),
+            Ok((_, body)) => {
+                let status = health::get(node, node.ports.raft, "/replication/status")?.1;
+                let status: Value = serde_json::from_str(&status).unwrap_or_default();
+                ensure!(status["publisher"]["running"] != true, "node {id}: {}", message(&body));
+                Ok(None)
+            }
+            Err(_) => Ok(None),
+        }
     }
 
     /// Whether every global transaction that `node` takes part in is aborted, or committed on another node.
@@ -305,8 +406,8 @@ impl<'a> Agents<'a> {
         })
     }
 
-    /// The node whose server is copied: the one that was asked for, else the first that is ready. One that is not
-    /// ready just now is waited for, for a short time: on a full machine every node is that now and then.
+    /// The source node of a copy: the requested node, or else the first ready node. Waits briefly for a node that is
+    /// not ready, because on a heavily loaded host every node is occasionally unready.
     pub fn source(
         &self,
         state: &ClusterState,
@@ -358,6 +459,22 @@ impl<'a> Agents<'a> {
                      replicas, or wait until `synapsedb job ls` shows that the shards have moved"
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Refuses to take a working node out of service if no other node could be the primary.
+    pub(crate) fn check_successor(&self, state: &ClusterState, node: NodeId) -> Result<()> {
+        let others = || state.active_nodes().filter(|other| *other != node);
+        if let Some(fenced) = others().next()
+            && others().all(|other| state.is_fenced(other))
+            && state.active(node).is_some()
+            && self.cluster.node(node.get()).is_ok_and(health::serves)
+        {
+            bail!(
+                "only node {node} can serve clients, because all other nodes are fenced; nothing was changed. Run \
+                 `synapsedb node resume {fenced}` first"
+            );
         }
         Ok(())
     }

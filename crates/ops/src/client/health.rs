@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a change, which needs a majority.
 const POST_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Whether the agent of a node answers, whatever it waits for.
+/// Whether a node's agent responds, regardless of its readiness.
 pub fn runs(node: &Node) -> bool {
     matches!(get(node, node.ports.raft, "/health"), Ok((200, _)))
 }
@@ -36,7 +36,7 @@ pub fn ready(node: &Node) -> Result<()> {
     }
 }
 
-/// What a node that is not ready says it waits for: the first check that fails; what follows rests on it.
+/// The reason that an unready node reports: its first failed check, on which the later checks depend.
 pub fn reason(body: &str) -> String {
     let json: Value = serde_json::from_str(body).unwrap_or_default();
     let failed = json.get("checks").and_then(Value::as_array).and_then(|checks| {

@@ -1,9 +1,12 @@
 //! Waits that depend on the work of the nodes. All nodes are observed, because a node also waits for the recovery and
 //! the decoding of its peers.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use serde::{Deserialize, Serialize};
 use synapsedb_cluster::runtime::wait::{Expired, REPORT_INTERVAL, Timeout, Wait};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::stall::Work;
 
 use super::{api, health};
@@ -13,10 +16,22 @@ use crate::layout::{Cluster, Node};
 pub(crate) const ROUTE: &str = "/operations/progress";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The response of [`ROUTE`].
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ProgressBody {
+    #[serde(flatten)]
+    pub(crate) work: Work,
+    /// The copies of this node, by copying node. They are not part of `work`, or a copy would extend its own waits.
+    #[serde(default)]
+    pub(crate) copies: BTreeMap<NodeId, Work>,
+}
+
 /// A wait that polls the agents for their progress.
 pub struct ClusterWait {
     wait: Wait,
     nodes: Vec<Node>,
+    /// The joining node whose copy counts as progress.
+    copying: Option<NodeId>,
     polled: Instant,
     work: Work,
     displayed: Displayed,
@@ -33,7 +48,19 @@ impl ClusterWait {
     pub fn new(cluster: &Cluster, timeout: Timeout) -> Self {
         let (wait, nodes) = (Wait::new(timeout), cluster.nodes.clone());
         let displayed = Displayed { text: String::new(), since: Instant::now() };
-        Self { wait, nodes, polled: Instant::now(), work: Work::default(), displayed }
+        Self {
+            wait,
+            nodes,
+            copying: None,
+            polled: Instant::now(),
+            work: Work::default(),
+            displayed,
+        }
+    }
+
+    /// Also observes the copy that another process is taking for `node`.
+    pub(crate) fn including_copy_for(self, node: NodeId) -> Self {
+        Self { copying: Some(node), ..self }
     }
 
     /// Polls the agents if that is due. Blocks.
@@ -42,7 +69,7 @@ impl ClusterWait {
     /// The timeout has expired.
     pub fn check(&mut self) -> Result<(), Expired> {
         if self.polled.elapsed() >= REPORT_INTERVAL {
-            self.work = work_of_all(&self.nodes);
+            self.work = work_of_all(&self.nodes, self.copying);
             self.polled = Instant::now();
         }
         self.wait.check(&self.work, |_| {})
@@ -71,23 +98,24 @@ impl Displayed {
     }
 }
 
-fn work_of_all(nodes: &[Node]) -> Work {
+fn work_of_all(nodes: &[Node], copying: Option<NodeId>) -> Work {
     std::thread::scope(|scope| {
         let requests: Vec<_> =
-            nodes.iter().map(|node| scope.spawn(move || work_of(node))).collect();
+            nodes.iter().map(|node| scope.spawn(move || report_of(node))).collect();
         let mut all = Work::default();
         for (node, request) in nodes.iter().zip(requests) {
-            all.include(
-                &format!("node {}", node.id),
-                request.join().ok().flatten().unwrap_or_default(),
-            );
+            let mut report = request.join().ok().flatten().unwrap_or_default();
+            if let Some((id, copy)) = copying.and_then(|id| report.copies.remove_entry(&id)) {
+                all.include(&format!("node {id}"), copy);
+            }
+            all.include(&format!("node {}", node.id), report.work);
         }
         all
     })
 }
 
 /// Agents of earlier releases report no work.
-fn work_of(node: &Node) -> Option<Work> {
+fn report_of(node: &Node) -> Option<ProgressBody> {
     let started = Instant::now();
     match api::get_within(node, ROUTE, REQUEST_TIMEOUT) {
         Ok(body) => serde_json::from_value(body).ok(),
@@ -96,7 +124,8 @@ fn work_of(node: &Node) -> Option<Work> {
             // A task responds in place of the stopped agent, and each new description is a step.
             let reason = health::ready(node).err()?.to_string();
             let step = reason.strip_prefix("operation:")?.to_owned();
-            Some(Work { counters: [(step, 1)].into(), ..Work::default() })
+            let work = Work { counters: [(step, 1)].into(), ..Work::default() };
+            Some(ProgressBody { work, ..ProgressBody::default() })
         }
     }
 }

@@ -15,7 +15,7 @@ use super::AgentConfig;
 use super::document::Document;
 use super::problem::{Location, Problems};
 
-/// Adds a problem for every required key that is not there.
+/// Adds a problem for every required key that is missing.
 pub(super) fn required(document: &Document<'_>, problems: &mut Problems) {
     let keys = [
         ("cluster.id", "the cluster's UUID, the same on all nodes"),
@@ -30,7 +30,7 @@ pub(super) fn required(document: &Document<'_>, problems: &mut Problems) {
     }
 }
 
-/// Adds a problem for every value out of its range and for everything wrong with the member list.
+/// Adds a problem for every out-of-range value and every error in the member list.
 pub(super) fn ranges(config: &AgentConfig, document: &Document<'_>, problems: &mut Problems) {
     let mut check = Validator { document, problems };
     check.within("node.id", u64::from(config.node.id), 1, u64::from(NodeId::MAX));
@@ -76,7 +76,7 @@ struct Validator<'a, 'i> {
 }
 
 impl Validator<'_, '_> {
-    /// A value that is not in the file is a default or was refused before, and not refused again.
+    /// A value that is not in the file is a default or has already been rejected, so it is not reported.
     fn refuse(&mut self, path: &str, text: impl Into<String>) {
         if let Some(place) = self.document.location_of(path) {
             self.problems.add(place, path, text);
@@ -141,7 +141,7 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// A lock that is waited for says nothing about a row: its limit must come first.
+    /// A lock wait does not indicate a bad row, so the lock timeout must expire before the row timeout.
     fn apply_limits(&mut self, config: &replication::Config) {
         let (lock_ms, row_ms) = (config.lock_timeout_ms, config.row_timeout_ms);
         self.within("replication.row_timeout_ms", row_ms, 100, 86_400_000);
@@ -183,7 +183,7 @@ impl Validator<'_, '_> {
         self.within("replication.history_memory_bytes", bytes, 16 << 10, 64 << 30);
     }
 
-    /// An interrupted commit is asked for as long as it may be remembered.
+    /// The outcome of an interrupted commit is queried only for as long as it can be retained.
     fn outcomes(&mut self, config: &AgentConfig) {
         let (max, keep_ms) = (config.replication.outcomes_max, config.replication.outcomes_keep_ms);
         self.within("replication.outcomes_max", max as u64, 1_000, 10_000_000);
@@ -208,7 +208,7 @@ impl Validator<'_, '_> {
         self.within("replication.durability.applied_wait_max_ms", applied, 10, 3_600_000);
     }
 
-    /// What the kernel takes: it refuses a connection's other limits.
+    /// Checks the TCP timeouts against the ranges that the kernel accepts.
     fn peers(&mut self, config: &peers::Config) {
         self.within("peers.keepalive_ms", config.keepalive_ms, 1_000, 3_600_000);
         let unacknowledged_ms = config.unacknowledged_max_ms;
@@ -254,7 +254,7 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// The split endpoint has a port of its own.
+    /// The split endpoint needs a separate port.
     fn split(&mut self, config: &AgentConfig) {
         const KEY: &str = "router.split_listen";
         let router = &config.router;
@@ -283,7 +283,7 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// A bound on what is measured less often than that would take nodes out at random.
+    /// A lag limit that is too short for the measurement interval would exclude nodes at random.
     fn read_bounds(&mut self, config: &AgentConfig) {
         self.within("router.position_timeout_ms", config.router.position_timeout_ms, 10, 60_000);
         let (lag_ms, probe_ms) =
@@ -328,7 +328,7 @@ impl Validator<'_, '_> {
     }
 }
 
-/// Refuses listen addresses that others can reach while the role still has the password everybody knows.
+/// Rejects non-loopback listen addresses while the role still has the default password.
 pub(super) fn public_addresses(config: &AgentConfig, problems: &mut Problems) {
     if config.node.development || !postgres::has_default_password(&config.postgres) {
         return;
@@ -357,7 +357,7 @@ fn is_listen(key: &str) -> bool {
     key == "listen" || key.ends_with("_listen")
 }
 
-/// Whether an address, or hosts with a port behind them, takes this one away. A host by its name may be any.
+/// Whether a `host:port` address conflicts with `own`. A host name is assumed to match any address.
 fn clashes(own: SocketAddr, address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -371,7 +371,7 @@ fn is_host_port(address: &str) -> bool {
     })
 }
 
-/// Whether all addresses of a comma-separated list (each with or without a port) stay on this machine.
+/// Whether all addresses of a comma-separated list (each with or without a port) are loopback addresses.
 fn is_loopback(addresses: &str) -> bool {
     addresses.split(',').map(str::trim).filter(|address| !address.is_empty()).all(|address| {
         if let Ok(address) = address.parse::<SocketAddr>() {

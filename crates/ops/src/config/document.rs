@@ -12,10 +12,10 @@ use toml::de::{DeTable, DeValue, Deserializer};
 use super::problem::{Location, Problems, explain};
 use super::{AgentConfig, flat};
 
-/// What the names of all overriding variables begin with.
+/// The prefix of the environment variables that override keys.
 const PREFIX: &str = "SYNAPSEDB_";
 
-/// How many problems are looked for at most.
+/// The maximum number of problems to report.
 const PROBLEMS_MAX: usize = 64;
 
 /// An environment variable or a cluster setting. It has a position after the end of the file, so that a span in the
@@ -25,7 +25,7 @@ pub(super) struct Variable {
     path: Vec<String>,
     /// The value as given.
     text: String,
-    /// `v=<value>`, behind as many spaces as it takes to begin at `span.start`.
+    /// `v=<value>`, padded with leading spaces so that it starts at `span.start`.
     toml: String,
     span: Range<usize>,
 }
@@ -66,7 +66,7 @@ impl Variable {
     }
 }
 
-/// The text as a tree that knows where everything stood.
+/// The parsed document, with the source location of every value.
 pub(super) struct Document<'i> {
     text: &'i str,
     root: DeTable<'i>,
@@ -86,8 +86,8 @@ pub(super) fn key_of_variable(name: &str) -> Option<String> {
     Some(path.replace("__", ".").to_ascii_lowercase())
 }
 
-/// Reads `text`. `None` when it is no TOML at all; otherwise the configuration with defaults in the place of what was
-/// wrong, and the problems are added.
+/// Parses `text`, and returns `None` on a TOML syntax error. Otherwise adds the problems that it finds, and returns the
+/// configuration with defaults in place of invalid values.
 pub(super) fn read<'i>(
     text: &'i str,
     variables: &'i [Variable],
@@ -106,7 +106,7 @@ pub(super) fn read<'i>(
     for variable in variables {
         document.overlay(variable, problems);
     }
-    // Every round finds one problem and takes its key away, so that the next round finds the next one.
+    // Each round finds one problem and removes its key, so that the next round finds the next problem.
     for _ in 0..PROBLEMS_MAX {
         let root = Spanned::new(0..text.len(), document.root.clone());
         let error = match AgentConfig::deserialize(Deserializer::from(root)) {
@@ -130,7 +130,7 @@ pub(super) fn read<'i>(
 }
 
 impl<'i> Document<'i> {
-    /// Where the value of a key like `node.id` or `member.0.peers` stood, if it is there.
+    /// The location of the value of a key such as `node.id` or `member.0.peers`, if the key is set.
     pub(super) fn location_of(&self, path: &str) -> Option<Location> {
         let mut steps = path.split('.');
         let mut value = entry(&self.root, steps.next()?)?;
@@ -173,8 +173,8 @@ impl<'i> Document<'i> {
         table.insert(spanned(key), variable.value());
     }
 
-    /// A variable's value may look like a number where a text is wanted: then it is taken as text. Tells whether
-    /// that changed anything.
+    /// Reinterprets a variable's value as a string if it looks like a number but a string is expected. Returns whether
+    /// anything changed.
     fn take_as_text(&mut self, path: &[Step], span: &Range<usize>) -> bool {
         let Some(variable) = self.variable(span) else { return false };
         let Some(value) = at(&mut self.root, path) else { return false };
@@ -210,7 +210,7 @@ fn remove(root: &mut DeTable<'_>, path: &[Step]) {
     let table = match at(root, parents).map(Spanned::get_mut) {
         Some(DeValue::Table(table)) => table,
         Some(DeValue::Array(array)) => {
-            // Taking one element away would renumber the others: the list loses its meaning as a whole.
+            // Removing one element would renumber the others, so the whole list is discarded.
             *array = toml::de::DeArray::new();
             return;
         }
@@ -222,7 +222,7 @@ fn remove(root: &mut DeTable<'_>, path: &[Step]) {
     }
 }
 
-/// The path of the deepest key or value that stands at `span`.
+/// The path of the deepest key or value at `span`.
 fn find(root: &DeTable<'_>, span: &Range<usize>) -> Option<Vec<Step>> {
     for (key, value) in root.iter() {
         let mut path = vec![Step::Key(key.get_ref().to_string())];

@@ -41,7 +41,7 @@ pub use validate::{check_file, validate_for_restart};
 use crate::layout::config_cache::{Cache, Copies};
 use sources::Sources;
 
-/// What an agent is told: who it is, who the others are, and the limits and addresses of every component.
+/// The configuration of an agent: its identity, the members, and the limits and addresses of every component.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentConfig {
@@ -54,7 +54,7 @@ pub struct AgentConfig {
     pub node: Node,
     /// All nodes, this one included: one `[[member]]` table each.
     pub member: Vec<Member>,
-    /// The PostgreSQL server beside the agent.
+    /// The local PostgreSQL server.
     pub postgres: postgres::Config,
     /// Connections between agents.
     pub peers: peers::Config,
@@ -64,11 +64,11 @@ pub struct AgentConfig {
     pub gossip: gossip::Config,
     /// Consensus.
     pub raft: raft::Config,
-    /// Rows between the nodes.
+    /// Replication.
     pub replication: replication::Config,
     /// The read and the write endpoint.
     pub router: router::Config,
-    /// Choice of the primary.
+    /// Failover.
     pub failover: failover::Config,
     /// The coordination of DDL.
     pub schema: ddl_lock::Config,
@@ -80,13 +80,13 @@ pub struct AgentConfig {
     pub http: http::Config,
 }
 
-/// `[cluster]`: which cluster this is.
+/// `[cluster]`: the identity of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Cluster {
     /// The same on all nodes; required.
     pub id: uuid::Uuid,
-    /// A name for people.
+    /// A display name.
     pub name: String,
 }
 
@@ -96,7 +96,7 @@ impl Default for Cluster {
     }
 }
 
-/// `[node]`: which node this is.
+/// `[node]`: the identity of this node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Node {
@@ -104,8 +104,8 @@ pub struct Node {
     pub id: u16,
     /// The directory that holds identity, log, spool and (managed) the database; required.
     pub data_dir: PathBuf,
-    /// For trying and testing: the default password counts on addresses that others reach, and whoever reaches the HTTP
-    /// ports may do everything.
+    /// Development mode: the default password is allowed on non-loopback addresses, and any client of the HTTP ports
+    /// has full access.
     pub development: bool,
     /// How long the agent waits for its components to stop, in milliseconds.
     pub stop_timeout_ms: u64,
@@ -141,7 +141,7 @@ impl Default for Node {
     }
 }
 
-/// `[[member]]`: where a node is reached.
+/// `[[member]]`: the addresses of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Member {
@@ -159,7 +159,7 @@ impl AgentConfig {
     /// Reads and checks a file, overridden by the node's copy of the cluster configuration and by the environment.
     ///
     /// # Errors
-    /// All problems found, each with its place. Nothing is changed.
+    /// All problems found, each with its location. Nothing is changed.
     pub fn load(file: &Path) -> Result<Self, Problems> {
         let sources = Sources::read(file)?;
         let (settings, copies) = match sources.node() {
@@ -191,8 +191,8 @@ impl AgentConfig {
         problems.into_result(config)
     }
 
-    /// How the router reads `file` again: what it says of the router, and the sections that say something else than
-    /// this configuration, which needs another start.
+    /// The loader with which the router reloads `file`. It returns the router's section, and the names of the other
+    /// sections that differ from this configuration and therefore require a restart.
     pub fn read_again(&self, file: PathBuf) -> router::ConfigLoader {
         let now = keys(self);
         Box::new(move || {
@@ -208,7 +208,7 @@ impl AgentConfig {
     /// `SYNAPSEDB_` and `__` between section and key). Reads nothing else.
     ///
     /// # Errors
-    /// All problems found, each with its place.
+    /// All problems found, each with its location.
     pub fn parse(
         name: &str,
         text: &str,
@@ -236,7 +236,7 @@ impl AgentConfig {
         problems.into_result(config)
     }
 
-    /// Paths that are not given lie in the node's directory. `[postgres]` gets what it needs of other sections.
+    /// Defaults unset paths to the node's directory, and copies the values that `[postgres]` needs from other sections.
     fn resolve(&mut self) {
         self.postgres.tls = self.tls.clone();
         self.postgres.members = self.member.len() as u32;
@@ -302,12 +302,12 @@ impl AgentConfig {
         ServerControl { server: &self.postgres, commands: &self.operations }
     }
 
-    /// This node's number, checked when the file was read.
+    /// This node's ID, which was validated when the file was read.
     pub fn node_id(&self) -> Option<NodeId> {
         NodeId::new(self.node.id)
     }
 
-    /// Where the agents of all members are reached, this one included.
+    /// The agent addresses of all members, including this node.
     pub fn peer_addresses(&self) -> Vec<PeerAddress> {
         self.member
             .iter()
@@ -323,11 +323,11 @@ impl AgentConfig {
         self.member.iter().find(|member| member.id == self.node.id)
     }
 
-    /// Reads `identity.json` of the node's directory, or makes a new one when neither it nor any other state of a
-    /// node is there.
+    /// Reads `identity.json` in the node's directory, or creates the file if the directory has neither an identity nor
+    /// any other node state.
     ///
     /// # Errors
-    /// When the file cannot be read or written, or belongs to another cluster or node: then nothing is changed.
+    /// The file cannot be read or written, or belongs to another cluster or node. Nothing is changed.
     pub fn identity(&self) -> anyhow::Result<Identity> {
         let node = self.node_id().ok_or_else(|| anyhow::anyhow!("node.id is not set"))?;
         let fresh = Identity {

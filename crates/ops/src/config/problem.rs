@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// How wide the lines of a list of allowed names get, in columns.
+/// The maximum line width of a list of allowed names, in columns.
 const LIST_WIDTH: usize = 80;
 
 /// The location at which a value was set.
@@ -10,25 +10,25 @@ const LIST_WIDTH: usize = 80;
 pub(super) enum Location {
     /// The file as a whole.
     File,
-    /// A line of the file, the first is 1.
+    /// A line of the file, counted from 1.
     Line(usize),
     /// The cluster configuration.
     Cluster,
-    /// A variable of the environment.
+    /// An environment variable.
     Variable(String),
 }
 
-/// One thing that is wrong.
+/// One configuration error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub(super) place: Location,
-    /// The key with its sections, for example `postgres.port`; empty when no key is meant.
+    /// The key with its sections, for example `postgres.port`; empty if the error concerns no key.
     pub path: String,
     /// What is wrong and what is allowed.
     pub text: String,
 }
 
-/// All that is wrong with one file; never empty when it is an error.
+/// All errors in one file. Never empty when returned as an error.
 #[derive(Clone, Debug)]
 pub struct Problems {
     file: String,
@@ -91,7 +91,7 @@ impl fmt::Display for Problems {
 
 impl std::error::Error for Problems {}
 
-/// Turns what serde says into what is wrong and what is allowed.
+/// Converts a serde error to a description of the problem and the allowed values.
 pub(super) fn explain(message: &str) -> String {
     let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     if message.starts_with("unknown field") || message.starts_with("unknown variant") {
@@ -115,7 +115,7 @@ pub(super) fn explain(message: &str) -> String {
     format!("is {}; expected {}", given.replace('`', ""), in_words(expected))
 }
 
-/// The names: behind what was said when there is room, else below it in lines that a terminal shows whole.
+/// Formats the names on the same line if they fit, and otherwise on following lines that fit a terminal.
 fn wrapped(names: &[&str]) -> String {
     let all = names.join(", ");
     if all.len() <= LIST_WIDTH {
@@ -151,7 +151,7 @@ fn in_words(expected: &str) -> String {
     }
 }
 
-/// The allowed name that is most like the given one, if any is like it.
+/// The allowed name that is most similar to the given name, if any is similar.
 fn nearest<'a>(given: &str, allowed: &[&'a str]) -> Option<&'a str> {
     let limit = (given.chars().count() / 3).max(2);
     let near = allowed.iter().map(|name| (strsim::levenshtein(given, name), *name)).min()?;

@@ -32,7 +32,7 @@ fn refuses(more: &str, environment: &[(&str, &str)], expected: Expect) {
 }
 
 #[test]
-fn a_good_file_gets_defaults_and_paths() {
+fn a_valid_file_gets_default_values_and_derived_paths() {
     let config = parse("", &[]).unwrap();
     assert_eq!(config.postgres.data_dir, PathBuf::from("/var/lib/synapsedb/node-1/pgdata"));
     assert_eq!(config.postgres.port, 5432);
@@ -41,7 +41,7 @@ fn a_good_file_gets_defaults_and_paths() {
 }
 
 #[test]
-fn every_problem_is_told_with_its_line() {
+fn every_problem_is_reported_with_its_line_number() {
     refuses(
         "[postgres]\nprot = 5433\nport = \"abc\"\nmode = \"attachd\"\nmax_connections = 3\nprobe_interval_ms = -1\n\
          [postgrez]\nx = 1\n",
@@ -82,7 +82,7 @@ fn errors_name_the_file_the_key_and_the_allowed_values() {
 }
 
 #[test]
-fn numbers_that_do_not_fit() {
+fn out_of_range_numbers_and_wrong_types_are_rejected() {
     refuses(
         "[postgres]\nport = 70000\nhba = [1, 2]\nsettings = \"x\"\n",
         &[],
@@ -94,7 +94,7 @@ fn numbers_that_do_not_fit() {
 }
 
 #[test]
-fn durability_classes() {
+fn invalid_durability_settings_are_rejected() {
     refuses(
         "[replication.durability]\nclass = \"global\"\nmembers = 17\non_lost_quorum = \"block\"\n",
         &[],
@@ -128,7 +128,7 @@ fn the_split_endpoint_has_a_port_of_its_own() {
 }
 
 #[test]
-fn memory_for_large_transactions() {
+fn decode_memory_must_be_zero_or_at_least_64_kb() {
     let told = |bytes: u64| parse(&format!("[replication]\ndecode_memory_bytes = {bytes}\n"), &[]);
     assert!(told(0).is_ok() && told(65_536).is_ok());
     let refused = told(65_535).unwrap_err().to_string();
@@ -136,7 +136,7 @@ fn memory_for_large_transactions() {
 }
 
 #[test]
-fn limits_that_the_kernel_refuses() {
+fn tcp_timeouts_outside_the_supported_range_are_rejected() {
     refuses(
         "[router]\nkeepalive_ms = 999\n[peers]\nkeepalive_ms = 3600001\nunacknowledged_max_ms = 99\n",
         &[],
@@ -148,7 +148,7 @@ fn limits_that_the_kernel_refuses() {
 }
 
 #[test]
-fn missing_keys() {
+fn missing_required_keys_are_reported() {
     let problems = AgentConfig::parse("agent.toml", "[node]\nid = 10000\n", &[]).unwrap_err();
     expect![[r#"
         agent.toml: cluster.id: is missing; set it to the cluster's UUID, the same on all nodes
@@ -158,7 +158,7 @@ fn missing_keys() {
 }
 
 #[test]
-fn no_toml_at_all() {
+fn toml_syntax_errors_are_reported() {
     refuses(
         "[postgres\nport = = 3\n",
         &[],
@@ -187,7 +187,7 @@ fn members_are_checked() {
 }
 
 #[test]
-fn modes_need_their_keys() {
+fn attached_mode_requires_a_url_and_managed_mode_rejects_it() {
     let told = |more: &str| parse(more, &[]).unwrap_err().to_string();
     let text = told("[postgres]\nmode = \"attached\"\n");
     assert!(text.starts_with("agent.toml:13: postgres.mode: is \"attached\""), "{text}");
@@ -202,7 +202,7 @@ fn modes_need_their_keys() {
 }
 
 #[test]
-fn rules_of_the_router_are_whole() {
+fn incomplete_router_rules_are_rejected() {
     let told = |more: &str| parse(more, &[]).unwrap_err().to_string();
     let text = told("[router]\nclient_certificates = \"require\"\n");
     assert!(text.starts_with("agent.toml:13: router.client_certificates: needs router.tls_client"));
@@ -258,7 +258,7 @@ fn the_environment_overrides_and_is_named_in_errors() {
 }
 
 #[test]
-fn the_default_password_stays_at_home() {
+fn the_default_password_is_allowed_only_on_loopback_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("role.verifier");
     let check = |listen: &str, password: &str| {

@@ -15,6 +15,7 @@ use synapsedb_cluster::postgres::{self, DEFAULT_PASSWORD};
 use synapsedb_core::doctor::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts};
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::NodeId;
+use synapsedb_core::state::{Member, MemberStatus};
 use synapsedb_pg::client::{Client, connect};
 use synapsedb_pg::scram::Verifier;
 use synapsedb_router::WithoutMajority;
@@ -46,7 +47,9 @@ pub(super) async fn of_cluster(agent: &Arc<Agent>, warnings: Warnings) -> Cluste
     let rollback = state.configuration.rollback.clone();
     let mut facts = ClusterFacts { paused: state.paused, rollback, ..ClusterFacts::default() };
     facts.rotates_ca = state.ca_rotation.is_some();
-    for (node, _) in state.present().filter(|(_, member)| !member.is_unfinished_join()) {
+    let votes =
+        |member: &Member| !member.is_unfinished_join() && member.status != MemberStatus::Leaving;
+    for (node, _) in state.present().filter(|(_, member)| votes(member)) {
         facts.zones.insert(node, state.zone(node).cloned());
     }
     for (node, response) in agent.call_all(FACTS, (), |agent, ()| of_node(agent, warnings)).await {

@@ -8,7 +8,7 @@ use toml_edit::DocumentMut;
 
 use super::{Cluster, Node, hosts};
 
-/// The configuration of a node: only what differs from the defaults.
+/// The configuration of a node, with only the values that differ from the defaults.
 pub(super) fn text(cluster: &Cluster, node: &Node) -> String {
     let dir = cluster.node_dir(node.id);
     let ports = &node.ports;
@@ -54,12 +54,12 @@ fn quoted(path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }
 
-/// Where a node listens: on this machine only, unless it has a host for itself, which others must reach.
+/// A node's listen address: loopback, unless the node has a dedicated host that other nodes must reach.
 fn listen(node: &Node) -> &'static str {
     if node.host.is_some() { "0.0.0.0" } else { "127.0.0.1" }
 }
 
-/// The section `[postgres]`: a server of the agent's own, or the one that it is attached to.
+/// The `[postgres]` section, for a managed or an attached server.
 fn server(cluster: &Cluster, node: &Node) -> String {
     let dir = cluster.node_dir(node.id);
     let password_file = quoted(&dir.join("secrets/agent.password"));
@@ -88,7 +88,7 @@ fn server(cluster: &Cluster, node: &Node) -> String {
     )
 }
 
-/// The configuration with the members as they are now.
+/// The configuration with the current member list.
 pub(super) fn with_members(text: &str, cluster: &Cluster) -> Result<String> {
     let mut document: DocumentMut = text.parse()?;
     for node in cluster.nodes.iter().filter(|node| node.host.is_some()) {

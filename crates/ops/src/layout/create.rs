@@ -19,17 +19,17 @@ use uuid::Uuid;
 use super::config_cache::Cache;
 use super::{CLUSTER_FILE, Cluster, FORMAT, Host, Identity, Node, Options, agent_toml, ports};
 
-/// The longest path of a unix socket that the kernel takes, in bytes.
+/// The kernel's limit on the path of a Unix-domain socket, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
 
 /// The contents of a new node's directory `tls`, by file name.
 pub type TlsFiles = BTreeMap<String, String>;
 
-/// Makes the cluster's directory, finishes one that was interrupted, or reads one that is complete; nothing is started.
+/// Creates the cluster directory, completes an interrupted creation, or reads a complete directory. Starts nothing.
 ///
 /// # Errors
-/// When options contradict what is there, a port is taken, the directory is somebody else's or cannot be reached by
-/// the user that runs PostgreSQL, or the disk refuses. What was made so far is finished by the next call.
+/// The options conflict with the existing cluster, a port is in use, the directory has unrelated contents or is
+/// inaccessible to PostgreSQL's user, or a write fails. The next call completes a partial creation.
 pub fn init(options: &Options) -> Result<Cluster> {
     if !options.data.is_absolute() {
         bail!("the data directory {} is not an absolute path", options.data.display());
@@ -64,9 +64,13 @@ fn production_configuration() -> Configuration {
     Configuration { version: 1, settings, ..Configuration::default() }
 }
 
-/// Checks that the options do not ask for something else than what is there.
+/// Checks that the options do not conflict with the existing cluster.
 fn agrees(found: &Cluster, options: &Options) -> Result<()> {
-    if found.hosts() != options.hosts {
+    // The command that created the directory can be repeated after other hosts have joined.
+    let created_here = found.nodes.iter().filter(|node| found.node_dir(node.id).is_dir());
+    let created_here: Vec<Host> = created_here.filter_map(|node| node.host.clone()).collect();
+    let is_repeated = found.complete && !created_here.is_empty() && created_here == options.hosts;
+    if found.hosts() != options.hosts && !is_repeated {
         bail!(
             "{} already holds a cluster on other hosts. Nothing was changed: specify the same --host options, or \
              choose another --data directory",
@@ -102,7 +106,7 @@ fn agrees(found: &Cluster, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Decides everything about a new cluster and writes it down as the intent.
+/// Plans a new cluster, and records the plan as the intended layout.
 fn begin(options: &Options) -> Result<Cluster> {
     refuse_foreign(&options.data)?;
     if !options.hosts.is_empty() {
@@ -131,7 +135,7 @@ fn begin(options: &Options) -> Result<Cluster> {
     save_intent(options, &plan, nodes)
 }
 
-/// [`begin`] for nodes that have a host each: all with the ports of a first node, none of them on this machine.
+/// [`begin`] for nodes on dedicated hosts. All use the ports of the first node, and none runs on this host.
 fn begin_spread(options: &Options) -> Result<Cluster> {
     let count = u16::try_from(options.hosts.len()).unwrap_or(u16::MAX);
     if count > NodeId::SLOTS {
@@ -192,11 +196,11 @@ fn save_intent(
     Ok(cluster)
 }
 
-/// A directory with something in it that is no cluster is left alone.
+/// Refuses a non-empty directory that is not a cluster directory.
 pub(super) fn refuse_foreign(data: &Path) -> Result<()> {
     let Ok(mut entries) = std::fs::read_dir(data) else { return Ok(()) };
     let known = |name: &str| {
-        // Backups outlive the cluster that they are of.
+        // Backups outlive their cluster.
         name.starts_with("supervisor.")
             || name.starts_with(super::AUDIT_FILE)
             || ["cluster.partial", "lost+found", synapsedb_backup::FOLDER].contains(&name)
@@ -213,7 +217,7 @@ pub(super) fn refuse_foreign(data: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The server's user must be able to pass through every directory above its own.
+/// The server's user must be able to traverse every parent of its directory.
 fn reachable(data: &Path, user: Option<&OsUser>) -> Result<()> {
     let Some(user) = user else { return Ok(()) };
     for dir in data.ancestors() {
@@ -312,7 +316,7 @@ pub(super) fn create_node_with(
     publish_dir(&partial, &dir)
 }
 
-/// A password or token that nobody can guess.
+/// A random password or token.
 fn secret() -> String {
     let mut bytes = [0_u8; 24];
     rand::rng().fill_bytes(&mut bytes);

@@ -13,7 +13,7 @@ use super::Node;
 pub struct Host {
     /// The name or address of the agent's machine.
     pub agent: String,
-    /// `host:port` of the server that the agent is attached to; without it the agent runs one of its own.
+    /// `host:port` of the attached server; `None` if the agent manages its server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<String>,
 }
@@ -82,16 +82,16 @@ pub(super) fn moved(address: &str, from: &str, to: &str) -> Option<String> {
 }
 
 impl Node {
-    /// The name or address of its agent's machine.
+    /// The name or address of the agent's host.
     pub fn host_name(&self) -> &str {
         self.host.as_ref().map_or("127.0.0.1", |host| &host.agent)
     }
 
-    /// Whether it runs on this machine.
+    /// Whether the node runs on this host.
     pub fn is_here(&self) -> bool {
         let Some(host) = &self.host else { return true };
         let addresses = (host.agent.as_str(), 0).to_socket_addrs();
-        // An address of another machine cannot be listened on.
+        // Binding fails for an address of another host.
         addresses
             .is_ok_and(|mut addresses| addresses.any(|address| UdpSocket::bind(address).is_ok()))
     }
@@ -111,7 +111,7 @@ impl Node {
         }
     }
 
-    /// Where it is reached, as the cluster is told.
+    /// The addresses that the node registers in the cluster.
     pub fn addresses(&self) -> Addresses {
         let (name, port) = self.server();
         Addresses {

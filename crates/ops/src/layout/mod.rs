@@ -28,18 +28,22 @@ pub use create::{TlsFiles, init};
 pub use hosts::{Host, InvalidHost};
 pub use labels::LabelOptions;
 pub use node_files::{identity, prepare_node, save, write_bin_dir, write_identity, write_members};
+pub(crate) use node_files::{lock_directory, remove_node};
 pub use ports::Ports;
-pub use token::{AcceptedToken, accept_token, assigned_ids, create_token, record_assigned_id};
+pub use token::{
+    AcceptedToken, accept_token, assigned_ids, create_token, record_assigned_id,
+    refuse_unfinished_join,
+};
 
-/// The name of the file that makes a directory a cluster's.
+/// The file that marks a directory as a cluster directory.
 pub const CLUSTER_FILE: &str = "cluster.json";
 /// The audit log of the commands that were run on this host.
 pub const AUDIT_FILE: &str = "audit.log";
 
-/// The form of `cluster.json` that this version writes.
+/// The format of `cluster.json` that this version writes.
 const FORMAT: u32 = 1;
 
-/// What to make.
+/// The options for creating a cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster's directory, absolute.
@@ -50,44 +54,44 @@ pub struct Options {
     pub hosts: Vec<Host>,
     /// `None` for the default ports.
     pub port_base: Option<u16>,
-    /// Where the split endpoint is; `None` for none.
+    /// The port of the split endpoint, if any.
     pub split_port: Option<u16>,
-    /// Where PostgreSQL's programs are; `None` to look for them.
+    /// The directory of PostgreSQL's binaries; `None` to detect it.
     pub bin_dir: Option<PathBuf>,
     /// The password of the role `synapsedb`; `None` for the development default.
     pub password: Option<String>,
 }
 
-/// A cluster, as `cluster.json` has it.
+/// A cluster, as recorded in `cluster.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Cluster {
-    /// The form of the file.
+    /// The format of the file.
     format: u32,
-    /// Whether everything named here has been made.
+    /// Whether everything that the file describes has been created.
     complete: bool,
     /// The cluster's identity.
     pub cluster_id: uuid::Uuid,
-    /// The restore that made its data; see [`Identity::restored`].
+    /// The restore that created the cluster's data; see [`Identity::restored`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<uuid::Uuid>,
-    /// A name for people.
+    /// A display name.
     pub name: String,
-    /// Where reads go.
+    /// The port of the read endpoint.
     pub read_port: u16,
-    /// Where writes go.
+    /// The port of the write endpoint.
     pub write_port: u16,
-    /// Where the split endpoint is, if the cluster was made with one.
+    /// The port of the split endpoint, if the cluster was created with one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split_port: Option<u16>,
-    /// The base the ports were counted from; `None` for the default ports.
+    /// The base port; `None` for the default ports.
     pub port_base: Option<u16>,
-    /// The programs asked for; `None` to look for them.
+    /// The requested directory of binaries; `None` to detect it.
     pub bin_dir: Option<PathBuf>,
     /// Whether the role has the development default password.
     pub default_password: bool,
     /// The SCRAM verifier of the role's password, the same on all nodes.
     role_verifier: String,
-    /// What the agents' HTTP API asks for before it changes something. Clusters of earlier versions have none.
+    /// The API token that authorizes changes over HTTP. Clusters of earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http_token: Option<String>,
     /// Whether the configuration of new nodes sets `endpoint_class = "quorum"`. False in clusters of earlier versions.
@@ -111,16 +115,16 @@ pub struct Cluster {
 pub struct Node {
     /// The node ID.
     pub id: NodeId,
-    /// The data's own identity.
+    /// The unique ID of the node's data.
     pub uuid: uuid::Uuid,
     /// Its ports, on 127.0.0.1 or its host.
     pub ports: Ports,
-    /// Where its PostgreSQL server makes its unix socket.
+    /// The directory of the server's Unix-domain socket.
     pub socket_dir: PathBuf,
-    /// The host that it has for itself; `None` for this machine.
+    /// The node's dedicated host; `None` for this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Host>,
-    /// The cluster's token, from the head of the file.
+    /// The cluster's API token, copied from the top level of the file.
     #[serde(skip)]
     pub http_token: Option<String>,
     /// The cluster directory on this host, which has the CA certificate for requests to the agent.
@@ -151,15 +155,15 @@ impl Cluster {
             && !self.node_dir(node.id).join("identity.json").is_file()
     }
 
-    /// Takes over which nodes there are and where, as the cluster has agreed. Only for nodes that have a host each;
-    /// tells whether that changed anything.
+    /// Adopts the members and their addresses from the cluster state. Applies only to nodes on dedicated hosts. Returns
+    /// whether anything changed.
     pub fn learn(&mut self, state: &ClusterState) -> bool {
         let Some(first) = self.nodes.first().cloned().filter(|_| self.is_spread()) else {
             return false;
         };
         let before = self.nodes.clone();
         self.nodes.retain(|node| {
-            // One that is still to join is unknown to the others.
+            // A node that has not joined yet is not in the cluster state.
             state.members.get(&node.id).is_none_or(|known| known.status != MemberStatus::Removed)
         });
         for (id, member) in state.present() {
@@ -177,9 +181,14 @@ impl Cluster {
         self.nodes != before
     }
 
+    /// Adopts the members and their addresses from the state of a running cluster, and returns whether any has changed.
+    pub(crate) fn refresh(&mut self, state: &ClusterState) -> bool {
+        self.learn(state) | self.follow_moves(state)
+    }
+
     /// Adopts the registered addresses of the nodes on other hosts, and returns whether any has changed. The node on
     /// this host determines its own address.
-    pub(crate) fn follow_moves(&mut self, state: &ClusterState) -> bool {
+    fn follow_moves(&mut self, state: &ClusterState) -> bool {
         let before = self.clone();
         for node in &mut self.nodes {
             let registered = state
@@ -197,12 +206,12 @@ impl Cluster {
         self.nodes != before.nodes
     }
 
-    /// The hosts that nodes have for themselves, in the order of the nodes.
+    /// The nodes' dedicated hosts, in node order.
     pub fn hosts(&self) -> Vec<Host> {
         self.nodes.iter().filter_map(|node| node.host.clone()).collect()
     }
 
-    /// Whether each node has a host for itself, where somebody else starts its agent.
+    /// Whether each node has a dedicated host, on which its agent is started externally.
     pub fn is_spread(&self) -> bool {
         self.nodes.iter().any(|node| node.host.is_some())
     }
@@ -217,10 +226,10 @@ impl Cluster {
         self.data.join(format!("node-{node}"))
     }
 
-    /// A node by its number.
+    /// The node with this ID.
     ///
     /// # Errors
-    /// When the cluster has no such node; the text names those it has.
+    /// The cluster has no such node. The error lists the existing nodes.
     pub fn node(&self, number: u16) -> Result<&Node> {
         self.nodes.iter().find(|node| node.id.get() == number).with_context(|| {
             format!(
@@ -301,7 +310,7 @@ pub fn find(data: &Path) -> Result<Option<Cluster>> {
 /// Reads the complete cluster of a directory.
 ///
 /// # Errors
-/// When there is none, or its making was interrupted, or the directories of all nodes are gone.
+/// The directory has no cluster, its creation was interrupted, or all node directories are missing.
 pub fn load(data: &Path) -> Result<Cluster> {
     let cluster = find(data)?.with_context(|| {
         format!("there is no cluster in {}; `synapsedb up --data DIR` creates one", data.display())
@@ -322,10 +331,10 @@ pub fn load(data: &Path) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Reads a node's `identity.json`, or writes `fresh` when nothing of a node is in `dir` yet.
+/// Reads a node's `identity.json`, or writes `fresh` if `dir` has no node state yet.
 ///
 /// # Errors
-/// When the file is damaged, belongs to another cluster or node, or is missing beside existing data: a node that lost
+/// When the file is damaged, belongs to another cluster or node, or is missing although data exists: a node that lost
 /// its identity must not join as if it were new. Nothing is changed then.
 pub fn identity_of(dir: &Path, fresh: &Identity) -> Result<Identity> {
     let path = dir.join("identity.json");

@@ -1,6 +1,10 @@
 //! Adds a node to a cluster directory, and reads and updates `cluster.json` and the files of a node.
 
+use std::fs::File;
+use std::path::Path;
+
 use anyhow::{Context as _, Result, bail};
+use rustix::fs::{FlockOperation, flock};
 use synapsedb_cluster::os::files::{write_atomic, write_json};
 use synapsedb_cluster::os::pid_file;
 use synapsedb_core::ids::{Incarnation, NodeId};
@@ -8,11 +12,11 @@ use synapsedb_core::ids::{Incarnation, NodeId};
 use super::create::{TlsFiles, create_node_with, socket_dir, write_tls_files};
 use super::{CLUSTER_FILE, Cluster, Identity, Node, agent_toml, ports};
 
-/// Makes the directory of another node, with the agent's password of `source`, whose server it will be a copy of.
-/// `cluster.json` is not changed: [`save`] does that when the node has its data. What an interrupted call left is used.
+/// Creates the directory of a new node, with the agent password of `source`, whose server it will copy. Reuses the
+/// files of an interrupted call. `cluster.json` is not changed: [`save`] does that when the node has its data.
 ///
 /// # Errors
-/// A port is taken, or the disk refuses.
+/// A port is in use, or a write fails.
 pub fn prepare_node(
     cluster: &Cluster,
     id: NodeId,
@@ -75,28 +79,44 @@ pub fn prepare_node(
 /// Writes `cluster.json`.
 ///
 /// # Errors
-/// The disk refuses; the old file is unchanged then.
+/// The write fails. The old file is then unchanged.
 pub fn save(cluster: &Cluster) -> Result<()> {
     write_json(&cluster.data.join(CLUSTER_FILE), cluster, 0o600)
+}
+
+/// Deletes a node from `cluster.json`, and preserves the changes of concurrent commands.
+pub(crate) fn remove_node(cluster: &Cluster, id: NodeId) -> Result<()> {
+    let _lock = lock_directory(&cluster.data)?;
+    let mut current = super::find(&cluster.data)?.unwrap_or_else(|| cluster.clone());
+    current.nodes.retain(|node| node.id != id);
+    save(&current)
+}
+
+/// Serializes the removals and restores of this host, which share `cluster.json`, until the file is dropped.
+pub(crate) fn lock_directory(data: &Path) -> Result<File> {
+    let failed = || format!("could not lock directory {}", data.display());
+    let directory = File::open(data).with_context(failed)?;
+    flock(&directory, FlockOperation::LockExclusive).with_context(failed)?;
+    Ok(directory)
 }
 
 /// Writes a node's `identity.json`.
 ///
 /// # Errors
-/// The disk refuses; the old file is unchanged then.
+/// The write fails. The old file is then unchanged.
 pub fn write_identity(cluster: &Cluster, identity: &Identity) -> Result<()> {
     write_json(&cluster.node_dir(identity.node).join("identity.json"), identity, 0o644)
 }
 
-/// Writes into a node's `agent.toml` who the members are now, and leaves the rest as it is.
+/// Updates the member list in a node's `agent.toml`, and preserves everything else.
 ///
 /// # Errors
-/// The file is not there, damaged, or cannot be written; it is unchanged then.
+/// The file is missing, damaged or cannot be written. It is then unchanged.
 pub fn write_members(cluster: &Cluster, node: NodeId) -> Result<()> {
     edit_configuration(cluster, node, |text| agent_toml::with_members(text, cluster))
 }
 
-/// Writes into a node's `agent.toml` where PostgreSQL's programs are.
+/// Sets the directory of PostgreSQL's binaries in a node's `agent.toml`.
 ///
 /// # Errors
 /// As [`write_members`].
@@ -123,7 +143,7 @@ fn edit_configuration(
 /// Reads a node's `identity.json`.
 ///
 /// # Errors
-/// It is not there or damaged.
+/// The file is missing or damaged.
 pub fn identity(cluster: &Cluster, node: NodeId) -> Result<Identity> {
     let path = cluster.node_dir(node).join("identity.json");
     let text = std::fs::read_to_string(&path)
@@ -132,7 +152,7 @@ pub fn identity(cluster: &Cluster, node: NodeId) -> Result<Identity> {
 }
 
 impl Node {
-    /// Who it is in its first life.
+    /// The identity of the node's first incarnation.
     pub fn first_identity(&self, cluster: &Cluster) -> Identity {
         Identity {
             cluster_id: cluster.cluster_id,

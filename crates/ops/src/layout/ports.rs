@@ -21,7 +21,7 @@ pub struct Ports {
     pub deadlock: u16,
     /// HTTP: backup.
     pub backup: u16,
-    /// Agents among each other, TCP and UDP.
+    /// Connections between agents, TCP and UDP.
     pub peers: u16,
 }
 
@@ -36,11 +36,11 @@ pub struct Plan {
     pub split: Option<u16>,
     /// The router's statistics, by HTTP.
     pub stats: u16,
-    /// Those of the nodes, node 1 first.
+    /// The ports of each node, node 1 first.
     pub nodes: Vec<(NodeId, Ports)>,
 }
 
-/// How far above the base the last port of a plan may lie.
+/// The maximum offset of a plan's last port from the base.
 const SPAN: u16 = 80 + 4 * NodeId::SLOTS;
 
 /// The ports of `nodes` nodes: the well-known ones, or a block that begins at `base`.
@@ -90,9 +90,9 @@ pub fn stats(base: Option<u16>) -> u16 {
 pub struct PortConflict {
     /// The port.
     pub port: u16,
-    /// What it is needed for.
+    /// The purpose of the port.
     pub purpose: String,
-    /// Who holds it, if that can be seen: pid and name.
+    /// The PID and name of the process that uses the port, if visible.
     pub holder: Option<(u32, String)>,
 }
 
@@ -107,7 +107,7 @@ impl fmt::Display for PortConflict {
 }
 
 impl Plan {
-    /// Every port with what it is for, in ascending order of the nodes.
+    /// Every port with its purpose, in node order.
     pub fn all(&self) -> Vec<(u16, String)> {
         let mut all = vec![
             (self.read, "the read endpoint".to_owned()),
@@ -136,7 +136,7 @@ impl Plan {
         others.all().into_iter().find(|(port, _)| Some(*port) == self.split)
     }
 
-    /// The ports that are taken, apart from those of the nodes in `running`.
+    /// The ports that are in use, except the ports of the nodes in `running`.
     pub fn taken(&self, running: &[NodeId]) -> Vec<PortConflict> {
         let ours = |port: u16| {
             let of_node = |ports: &Ports| {
@@ -178,7 +178,7 @@ pub fn holder(port: u16) -> Option<(u32, String)> {
     })
 }
 
-/// The socket inodes in a table of `/proc/net` that are bound to a port: of TCP those that listen, of UDP all.
+/// The socket inodes in a table of `/proc/net` that are bound to a port: listening TCP sockets and all UDP sockets.
 fn listeners(table: &str, port: u16) -> Vec<String> {
     /// `TCP_LISTEN` and, for UDP, `TCP_CLOSE`: the state of a bound datagram socket.
     const STATES: [&str; 2] = ["0A", "07"];

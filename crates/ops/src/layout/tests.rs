@@ -41,7 +41,7 @@ fn options(data: &Path, base: u16) -> Options {
 }
 
 #[test]
-fn the_well_known_ports() {
+fn the_default_plan_uses_the_standard_ports() {
     let plan = ports::plan(3, None).unwrap();
     assert_eq!((plan.read, plan.write, plan.stats), (5001, 5002, 8404));
     let (id, third) = plan.nodes[2];
@@ -54,7 +54,7 @@ fn the_well_known_ports() {
 }
 
 #[test]
-fn no_port_twice_for_any_number_of_nodes() {
+fn ports_are_unique_for_any_number_of_nodes() {
     for base in [None, Some(1024), Some(20_000), Some(65_391)] {
         for nodes in 1..=NodeId::SLOTS {
             let mut all: Vec<u16> =
@@ -72,7 +72,7 @@ fn no_port_twice_for_any_number_of_nodes() {
 }
 
 #[test]
-fn a_taken_port_names_the_process() {
+fn the_error_for_a_port_in_use_identifies_the_process() {
     let base = free_base();
     let _taken = TcpListener::bind(("127.0.0.1", base + 33)).unwrap();
     let plan = ports::plan(3, Some(base)).unwrap();
@@ -99,7 +99,7 @@ fn an_interrupted_init_is_finished() {
     let data = dir.path().join("data");
     let options = options(&data, free_base());
     let made = init(&options).unwrap();
-    // As a crash would leave it: the intent, some of the nodes, and half of another.
+    // Simulate a crash: the intended layout, some complete nodes, and one partial node.
     let path = data.join(CLUSTER_FILE);
     let text = std::fs::read_to_string(&path)
         .unwrap()
@@ -122,7 +122,7 @@ fn an_interrupted_init_is_finished() {
 }
 
 #[test]
-fn init_twice_changes_nothing_and_contradictions_are_refused() {
+fn init_is_idempotent_and_rejects_conflicting_options() {
     let dir = directory();
     let data = dir.path().join("data");
     let options = options(&data, free_base());
@@ -139,7 +139,7 @@ fn init_twice_changes_nothing_and_contradictions_are_refused() {
 }
 
 #[test]
-fn a_directory_of_somebody_else_is_left_alone() {
+fn init_does_not_modify_a_directory_with_unrelated_files() {
     let dir = directory();
     std::fs::write(dir.path().join("thesis.txt"), "x").unwrap();
     let error = init(&options(dir.path(), free_base())).unwrap_err().to_string();
@@ -149,7 +149,7 @@ fn a_directory_of_somebody_else_is_left_alone() {
 }
 
 #[test]
-fn a_deep_directory_gets_a_short_socket() {
+fn a_long_data_directory_path_gets_a_short_socket_path() {
     let dir = directory();
     let data = dir.path().join("d".repeat(80));
     let cluster = init(&options(&data, free_base())).unwrap();
@@ -178,7 +178,7 @@ fn a_lost_identity_is_not_replaced() {
 }
 
 #[test]
-fn nodes_on_hosts_of_their_own_listen_there_and_know_each_other() {
+fn nodes_on_separate_hosts_get_their_listen_addresses_and_the_member_list() {
     let dir = directory();
     let data = dir.path().join("data");
     let hosts = ["db1", "db2=pg2", "db3=10.0.0.3:5433"].map(|host| host.parse().unwrap());
@@ -215,14 +215,14 @@ fn nodes_on_hosts_of_their_own_listen_there_and_know_each_other() {
     assert!(members.iter().all(|text| *text == members[0]));
     assert!(toml(1).contains("mode = \"managed\"") && toml(1).contains("listen = \"0.0.0.0\""));
     assert!(toml(3).contains("postgresql://synapsedb_agent@10.0.0.3:5433/synapsedb"));
-    // With the default password nobody else may reach them.
+    // With the default password, non-loopback addresses are rejected.
     let file = data.join("node-2/agent.toml");
     let refused = crate::config::AgentConfig::load(&file).unwrap_err().to_string();
     assert!(refused.contains("default password"), "{refused}");
     let token =
         |node: u16| std::fs::read(data.join(format!("node-{node}/secrets/http.token"))).unwrap();
     assert!(token(1).len() > 32 && token(1) == token(3), "one token for all");
-    // A machine has the file and its own node.
+    // A host has only the cluster file and the directory of its own node.
     std::fs::remove_dir_all(data.join("node-1")).unwrap();
     assert!(load(&data).unwrap().is_spread());
     let error = init(&Options { hosts: hosts[..2].to_vec(), ..options.clone() }).unwrap_err();

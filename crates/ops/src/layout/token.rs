@@ -6,7 +6,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
-use synapsedb_cluster::os::files::{make_dir, write_atomic, write_json};
+use synapsedb_cluster::os::files::{make_dir, remove, write_atomic, write_json};
+use synapsedb_cluster::postgres;
 use synapsedb_cluster::tls::authority::NODE_CERTIFICATE;
 use synapsedb_core::ids::NodeId;
 use uuid::Uuid;
@@ -14,22 +15,24 @@ use uuid::Uuid;
 use super::create::{TlsFiles, create_node_with, refuse_foreign, socket_dir, write_tls_files};
 use super::{CLUSTER_FILE, Cluster, Host, Node};
 
-/// The form of the file that this version writes.
+/// The format of the file that this version writes.
 const FORMAT: u32 = 1;
 /// The prefix of the files in the CA directory that record the IDs of the tokens created on this host.
 const GIVEN: &str = "given-";
+/// In a node's directory: the node's data must come from a copy. The first agent that finds the copy removes the file.
+const JOIN_MARKER: &str = "join.pending";
 
-/// The file. Who has it can be a node of the cluster: it is a secret.
+/// The contents of the file. The token is a secret, because its holder can become a node of the cluster.
 #[derive(Serialize, Deserialize)]
 pub struct JoinToken {
     format: u32,
-    /// The cluster with the node that joins.
+    /// The cluster, including the joining node.
     cluster: Cluster,
-    /// Who joins.
+    /// The joining node.
     node: NodeId,
-    /// Whose server it copies.
+    /// The source node, whose server is copied.
     source: NodeId,
-    /// The password of the agent's role there, which the copy has too.
+    /// The password of the agent's role on the copy.
     source_password: String,
     /// The files of the directory `tls`, by their names.
     tls: TlsFiles,
@@ -39,27 +42,27 @@ pub struct JoinToken {
 pub struct AcceptedToken {
     /// The cluster as this machine knows it.
     pub cluster: Cluster,
-    /// Who joins.
+    /// The joining node.
     pub node: NodeId,
-    /// Whose server it copies.
+    /// The source node, whose server is copied.
     pub source: NodeId,
 }
 
-/// Creates the token of `node` on `host`, which copies `source`.
+/// Creates the token of `node` on `host`, which copies `source`. The agent's role gets the password of node `local`.
 ///
 /// # Errors
-/// The password of `source` is not on this host.
+/// The password of `local` is not on this host.
 pub fn create_token(
     cluster: &Cluster,
     node: NodeId,
     host: Host,
     source: NodeId,
+    local: NodeId,
     tls: TlsFiles,
 ) -> Result<String> {
-    let password = cluster.node_dir(source).join("secrets/agent.password");
-    let source_password = std::fs::read_to_string(&password).with_context(|| {
-        format!("could not read {}; specify a node of this host", password.display())
-    })?;
+    let password = cluster.node_dir(local).join("secrets/agent.password");
+    let source_password = std::fs::read_to_string(&password)
+        .with_context(|| format!("could not read {}", password.display()))?;
     let first = cluster.nodes.first().context("the cluster has no nodes")?;
     let mut grown = cluster.clone();
     grown.nodes.retain(|known| known.id != node);
@@ -104,10 +107,10 @@ pub fn record_assigned_id(cluster: &Cluster, node: NodeId, host: &str) -> Result
     write_atomic(&directory.0.join(format!("{GIVEN}{node}")), format!("{host}\n").as_bytes(), 0o600)
 }
 
-/// Makes the directory of the node that a token is for; what an interrupted call has left is used.
+/// Creates the directory of the token's node, reusing the files of an interrupted call.
 ///
 /// # Errors
-/// The text is no token, `data` holds something else, or the disk refuses.
+/// The text is not a valid token, `data` contains something else, or a write fails.
 pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let token: JoinToken = serde_json::from_str(text)
@@ -126,6 +129,8 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
                 return Ok(AcceptedToken { cluster: found, node, source });
             }
         }
+        // The host can have belonged to the cluster before.
+        Some(found) if found.cluster_id == cluster.cluster_id => refuse_other_node(&found, node)?,
         Some(found) => bail!(
             "{} already holds cluster {}; nothing was changed, choose another --data directory",
             data.display(),
@@ -146,15 +151,45 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     {
         joining.uuid = identity.uuid;
     }
-    create_node_with(&cluster, cluster.node(node.get())?, |dir| write_tls_files(dir, &tls))?;
+    create_node_with(&cluster, cluster.node(node.get())?, |dir| {
+        write_tls_files(dir, &tls)?;
+        write_atomic(&dir.with_file_name(JOIN_MARKER), b"", 0o644)
+    })?;
     // The first token may have been one for a signing request.
     let tls_dir = cluster.node_dir(node).join("tls");
     if tls.contains_key(NODE_CERTIFICATE) && !tls_dir.join(NODE_CERTIFICATE).exists() {
         write_tls_files(&tls_dir, &tls)?;
     }
-    // The copy keeps the role as it is there.
     let password = cluster.node_dir(node).join("secrets/agent.password");
     write_atomic(&password, source_password.trim().as_bytes(), 0o600)?;
     write_json(&data.join(CLUSTER_FILE), &cluster, 0o600)?;
     Ok(AcceptedToken { cluster, node, source })
+}
+
+/// Keeps an agent from initializing an empty server for a node whose join was interrupted, for example by a reboot.
+///
+/// # Errors
+/// The node in `dir` has no data yet.
+pub fn refuse_unfinished_join(dir: &Path, server: &postgres::Config) -> Result<()> {
+    let marker = dir.join(JOIN_MARKER);
+    if marker.exists() && server.mode == postgres::Mode::Managed && !server.data_dir.exists() {
+        bail!(
+            "cannot start the node in {}: its join has not copied the data yet. Nothing was changed. Repeat \
+             `synapsedb node join --token FILE`",
+            dir.display()
+        );
+    }
+    remove(&marker)
+}
+
+/// Fails if the cluster directory has the directory of any node, including a removed one.
+fn refuse_other_node(cluster: &Cluster, joining: NodeId) -> Result<()> {
+    let mut ids = (1..=NodeId::MAX).filter_map(NodeId::new);
+    let Some(id) = ids.find(|id| cluster.node_dir(*id).exists()) else { return Ok(()) };
+    bail!(
+        "cannot join as node {joining}: this host already has node {id} of the cluster. Nothing was changed. If node \
+         {id} has been removed, run `synapsedb down`, delete {}, and repeat this command. Otherwise, retire the token \
+         with `synapsedb node part {joining}`",
+        cluster.node_dir(id).display()
+    )
 }

@@ -24,7 +24,7 @@ impl Agent {
     /// The nodes with their addresses.
     pub(super) fn layout(&self) -> Result<Cluster> {
         let mut layout = layout::load(cluster_dir(&self.dir))?;
-        layout.learn(&self.cluster.raft.state());
+        layout.refresh(&self.cluster.raft.state());
         Ok(layout)
     }
 

@@ -21,7 +21,7 @@ use crate::restore::order::RestoreOrder;
 use crate::restore::{Plan, target};
 use crate::workspace::Workspace;
 
-/// In the cluster's directory: exists while only some of its nodes have been told to install a restore.
+/// In the cluster's directory: exists while only some of its nodes have been instructed to install a restore.
 pub const MARKER: &str = "restore.unfinished";
 
 /// A restore whose backup and WAL have been checked.

@@ -155,6 +155,7 @@ fn replace_data<'a>(
         state.present().find(|(member, _)| *member == id).map(|(_, known)| known.incarnation);
     let known = known.with_context(|| format!("node {id} is not a member; nothing was changed"))?;
     agents.check_dispensable(id)?;
+    agents.check_successor(&state, id)?;
     let (source, backup) = choose_source(local, journal, options, &state)?;
     if state.primary == Some(id) {
         // A failover follows if the node is too damaged for a switchover.

@@ -1,9 +1,8 @@
 //! The tasks of a restore: staging the restored data while the node runs, and installing it.
 
-use std::fs::File;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::write_json;
@@ -45,7 +44,7 @@ pub(super) fn install(local: &LocalNode, journal: &mut Journal, order: &RestoreO
     let mut stopped = None;
     loop {
         let mut attempt = || {
-            // From here on, this node tells the others of the restore.
+            // From here on, this node notifies the other nodes of the restore.
             write_json(&local.dir.join(order::FILE), order, 0o600)?;
             if stopped.is_none() {
                 stopped = Some(StoppedNode::new(local, journal)?);
@@ -128,10 +127,7 @@ fn replace_data(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) 
 
 /// Nodes may have joined or left since the files were written, and the new Raft log starts with the members in them.
 fn write_layout(local: &LocalNode, order: &RestoreOrder, identity: &Identity) -> Result<()> {
-    // The nodes of one host share cluster.json.
-    let lock = File::open(&local.cluster.data)?;
-    rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)
-        .context("could not lock the cluster directory")?;
+    let _lock = layout::lock_directory(&local.cluster.data)?;
     let mut cluster = local.cluster.clone();
     let known = |node: &layout::Node| local.cluster.node(node.id.get()).unwrap_or(node).clone();
     cluster.nodes = order.nodes.iter().map(known).collect();

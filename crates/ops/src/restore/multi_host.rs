@@ -14,26 +14,26 @@ use time::OffsetDateTime;
 
 use super::{Plan, Target};
 
-/// The folder of the restores of a cluster.
+/// The directory of a cluster's restores.
 const FOLDER: &str = "restores";
-/// The name of what all machines do, in the folder of the restore.
+/// The name of the record that all hosts follow, in the directory of the restore.
 const NAME: &str = "restore.json";
-/// The form that this version writes, and the newest that it reads.
+/// The format that this version writes, and the newest that it reads.
 const FORMAT: u32 = 1;
 
-/// What all machines do.
+/// The description of a restore, which all hosts share.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Restore {
     format: u32,
-    /// By it, the nodes know each other afterwards.
+    /// The ID by which the restored nodes recognize each other.
     pub id: uuid::Uuid,
-    /// What the operator has asked for on the first machine, and asks for on the others.
+    /// The recovery target that the operator specified on the first host, and specifies again on the others.
     asked: String,
     #[serde(with = "time::serde::rfc3339")]
     begun_at: OffsetDateTime,
     pub(super) backup: String,
     target: Target,
-    /// Where the WAL ends that all replay.
+    /// The end of the WAL that all hosts replay.
     through: Lsn,
     /// The last incarnation of each node, according to the backup and to the cluster that is replaced.
     #[serde(default)]
@@ -60,12 +60,12 @@ impl Restore {
         }
     }
 
-    /// The one that another machine has begun by asking for the same, if this node is still to follow.
+    /// The restore that another host has started with the same target, if this node has not completed it yet.
     ///
     /// # Errors
-    /// The store does not answer, or has been written by a later version.
+    /// The store does not respond, or was written by a later version.
     pub async fn begun(store: &Store, asked: &str, node: NodeId) -> Result<Option<Self>> {
-        // Their names begin with the time.
+        // The directory names start with a timestamp.
         let Some(newest) = store.folders(FOLDER).await?.pop() else { return Ok(None) };
         let name = format!("{FOLDER}/{newest}/{NAME}");
         let Some(bytes) = store.get(&name).await? else { return Ok(None) };
@@ -79,10 +79,10 @@ impl Restore {
         Ok(Some(found).filter(|found| !is_done && found.asked == asked.trim()))
     }
 
-    /// What it does on each machine.
+    /// The plan that each host executes.
     ///
     /// # Errors
-    /// Something of it is not there any more.
+    /// An object that the restore needs no longer exists.
     pub async fn plan(&self, store: Store) -> Result<Plan> {
         let record = record::find(&store, &self.backup).await?;
         let record = record.with_context(|| {
@@ -98,26 +98,26 @@ impl Restore {
         Ok(plan)
     }
 
-    /// Lets the other machines know of it.
+    /// Publishes the restore to the other hosts.
     ///
     /// # Errors
-    /// The store does not take it.
+    /// The write to the store fails.
     pub async fn write(&self, store: &Store) -> Result<()> {
         store.put(&format!("{}/{NAME}", self.folder()), serde_json::to_vec_pretty(self)?).await
     }
 
-    /// A node has its new data.
+    /// Records that a node has its restored data.
     ///
     /// # Errors
-    /// The store does not take it.
+    /// The write to the store fails.
     pub async fn note(&self, store: &Store, node: NodeId) -> Result<()> {
         store.put(&self.done(node), Vec::new()).await
     }
 
-    /// Which nodes have.
+    /// Whether a node has its restored data.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn has(&self, store: &Store, node: NodeId) -> Result<bool> {
         Ok(store.length(&self.done(node)).await?.is_some())
     }
@@ -127,7 +127,7 @@ impl Restore {
         Incarnation(self.incarnations.get(&node).unwrap_or(&Incarnation::FIRST).0.saturating_add(1))
     }
 
-    /// What the operator has asked for.
+    /// The recovery target that the operator specified.
     pub fn asked(&self) -> &str {
         &self.asked
     }

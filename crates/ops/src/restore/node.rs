@@ -57,9 +57,8 @@ pub(crate) async fn prepare(
         {
             // The copied node continues with its own ranges.
             if plan.record.copy.node != identity.node {
-                // Transactions that remain to be applied can contain values that the copied node had not seen.
-                let given = received.is_none().then_some(&[][..]);
-                short.extend(seed::reseat_sequences(&database.config, given).await?);
+                // The restored rows can have values of this node whose reservation came later.
+                short.extend(seed::reseat_sequences(&database.config, None).await?);
             }
             seed::begin_wal(database, identity, spools, limits, holds).await?;
         }
@@ -71,7 +70,7 @@ pub(crate) async fn prepare(
     Ok(short)
 }
 
-/// Makes the replayed server this node's. Returns what each database holds, the end of its WAL, and its timeline.
+/// Assigns the recovered server to this node. Returns each database's positions, the end of the WAL, and the timeline.
 async fn adopt(
     server: &PrivateServer,
     plan: &Plan,

@@ -19,13 +19,13 @@ use synapsedb_replication::sql_time;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// For estimates: how fast a server is taken to replay WAL, and how long its starts and stops take together.
+/// For estimates: the assumed WAL replay rate, and the total time of the server's starts and stops.
 const REPLAYED_BYTES_PER_S: u64 = 50 << 20;
 const STARTS_S: u64 = 3;
-/// How many parts are unpacked at once.
+/// The number of parts that are unpacked concurrently.
 const UNPACKED: usize = 2;
 
-/// The moment to which the cluster returns.
+/// The recovery target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
@@ -33,9 +33,9 @@ pub enum Target {
     Backup,
     /// A restore point.
     Point(Point),
-    /// What the copied node had at this time.
+    /// The state of the copied node at this time.
     Time(#[serde(with = "time::serde::rfc3339")] OffsetDateTime),
-    /// The end of what is archived.
+    /// The end of the archive.
     Latest,
     /// What the copied node had committed before this position of its WAL.
     Before(Lsn),
@@ -48,7 +48,7 @@ pub struct Plan {
     pub store: Store,
     /// The backup to restore.
     pub record: Record,
-    /// The backups before it, if it holds only what has changed since; the whole one first.
+    /// The backups that an incremental backup depends on, starting with the full backup.
     needed: Vec<Record>,
     /// The recovery target.
     pub target: Target,
@@ -112,7 +112,7 @@ impl Plan {
             seconds(recovers_to)
         );
         let at = match &target {
-            // A drill compares the copy with the node itself.
+            // A restore test compares the copy with the node itself.
             Target::Before(_) => None,
             Target::Backup => Some(orphan_periods::Target::Position(record.copy.point_lsn)),
             Target::Point(point) => Some(orphan_periods::Target::Position(point.lsn)),
@@ -183,7 +183,7 @@ impl Plan {
         backups.sum::<u64>() + self.pieces.iter().map(|piece| piece.stored_bytes).sum::<u64>()
     }
 
-    /// About how long it takes for one node: as long as the backups took, and the replay of the WAL.
+    /// The estimated duration for one node: the duration of the backups plus the WAL replay.
     pub fn seconds(&self) -> u64 {
         let made = self
             .needed
@@ -200,9 +200,9 @@ impl Plan {
         ends.map_or(0, |(first, last)| last.end.bytes_since(first.start))
     }
 
-    /// How much each node needs on its disk.
+    /// The disk space that each node needs.
     pub fn bytes(&self) -> u64 {
-        // What is put together lies beside the result for a while.
+        // The backups that are being combined temporarily exist in addition to the result.
         let together = match &self.needed[..] {
             [] => 0,
             needed => needed.iter().chain([&self.record]).map(|record| record.bytes).sum(),
@@ -210,10 +210,10 @@ impl Plan {
         self.record.restored_bytes() + together + self.wal_bytes()
     }
 
-    /// Writes the data directory of a server that has yet to replay its WAL: with `recovery.signal`, PostgreSQL does.
+    /// Writes a data directory whose WAL is not replayed yet. `recovery.signal` makes PostgreSQL replay it.
     ///
     /// # Errors
-    /// The directory has something in it, a part cannot be read, or the disk does not take it.
+    /// The directory is not empty, a part cannot be read, or a write fails.
     pub async fn fetch(
         &self,
         bin_dir: Option<&Path>,
@@ -259,7 +259,7 @@ impl Plan {
         wal::lay_out(&self.store, &self.record.copy, &self.pieces, &dir.join("pg_wal")).await
     }
 
-    /// Unpacks what one backup holds.
+    /// Unpacks the contents of one backup.
     async fn unpack(&self, record: &Record, dir: &Path, next: &mut impl FnMut()) -> Result<()> {
         let folder = self.store.below(BASE).below(&record.id);
         let parts: Vec<_> = record
@@ -272,7 +272,7 @@ impl Plan {
         while unpacked.try_next().await?.is_some() {
             next();
         }
-        // By it, the server would look for its tablespaces where the copied one has them.
+        // This file would make the server use the tablespace locations of the source server.
         let map = dir.join("tablespace_map");
         if map.metadata().is_ok_and(|map| map.len() > 0) {
             remove(&map)?;
@@ -283,9 +283,9 @@ impl Plan {
     /// The settings by which PostgreSQL replays the WAL to the target.
     pub fn settings(&self) -> Vec<(&'static str, String)> {
         let mut settings = vec![
-            // Nobody is let in before it is done.
+            // Accept no connections until recovery has finished.
             ("hot_standby", "off".to_owned()),
-            // All there is lies in pg_wal.
+            // All WAL is already in pg_wal.
             ("restore_command", "false".to_owned()),
             // The copy must not write into an archive of the source server.
             ("archive_mode", "off".to_owned()),

@@ -11,11 +11,11 @@ use synapsedb_pg::{client, quote};
 use super::plan::Plan;
 use crate::client::progress::Progress;
 
-/// Fetches a backup into a server's data directory, and replays it there. The agent's role has the password of `server`
-/// then.
+/// Fetches a backup into a server's data directory, and replays its WAL there. Afterwards, the agent's role has the
+/// password of `server`.
 ///
 /// # Errors
-/// The store, the disk or PostgreSQL refuses.
+/// The store, the disk or PostgreSQL reports an error.
 pub(crate) async fn replay(
     plan: &Plan,
     server: &postgres::Config,
@@ -37,7 +37,7 @@ pub(super) async fn replay_fetched(
     progress: &mut dyn Progress,
 ) -> Result<PrivateServer> {
     let dir = &server.data_dir;
-    // What the agents have set for their own node is not for this one, and would let the first commit wait for others.
+    // The source agent's settings do not apply to this node, and would make the first commit wait for other nodes.
     std::fs::write(dir.join("postgresql.auto.conf"), "")?;
     std::fs::write(dir.join("recovery.signal"), "")?;
     if let Some(user) = OsUser::for_server(&server.os_user)? {

@@ -30,7 +30,7 @@ use crate::installed::SCHEMA;
 use crate::membership;
 use crate::workspace::Workspace;
 
-/// Between two positions of the stream.
+/// The distance between two positions of the stream.
 const STEP: u64 = 8;
 
 /// Whether the WAL alone may not reach the recovery target.
@@ -67,7 +67,7 @@ pub(super) async fn apply(
         incarnation: Incarnation(plan.record.copy.incarnation.0.saturating_add(1)),
         restored: None,
     };
-    let postgres = postgres::new(server.clone())?.handle;
+    let postgres = postgres::new(server.clone())?.handle.for_operations();
     let (mut applied, mut config) =
         (positions(&postgres.local()).await?, config.replication.clone());
     config.spool_dir = workspace.path("spool");
@@ -170,7 +170,7 @@ async fn write_spool(
     let last = if streams.is_empty() {
         None
     } else {
-        // Behind all that the copied node had committed.
+        // Start after everything that the copied node had committed.
         let from = plan.pieces.last().map_or(plan.record.copy.point_lsn, |piece| piece.end);
         let folder =
             database.spool_dir(spools).join(RESTORED).join(format!("{}-{}", copied.0, copied.1));
@@ -190,14 +190,14 @@ struct TransactionFilter {
     /// The latest commit time of the transactions up to `after`.
     applied_time: Timestamp,
     until: Option<Timestamp>,
-    /// Whether all that follow are later than wanted.
+    /// Whether all following transactions are later than the recovery target.
     is_past_target: bool,
 }
 
 impl TransactionFilter {
     fn take(&mut self, frame: &Frame) -> Result<()> {
         if let Some(header) = frame.header() {
-            // The one before may have been left unfinished.
+            // The previous transaction may be unfinished.
             self.writer.abort();
             let late_us = self.until.map_or(i64::MIN, |until| header.commit_time.us_since(until));
             self.is_past_target = late_us > INVERSION_US;
@@ -216,7 +216,7 @@ impl TransactionFilter {
     }
 }
 
-/// The transactions of one life, and the first frame of the next.
+/// The transactions of one incarnation, and the first frame of the next transaction.
 struct Stream {
     reader: Reader,
     frame: Frame,
@@ -232,9 +232,9 @@ impl Stream {
         Ok(Some(Self { reader, frame, header, applied_time }))
     }
 
-    /// Copies the transaction, and goes to the next; answers whether there is one.
+    /// Copies the transaction and advances to the next one. Returns whether there is another transaction.
     fn copy(&mut self, at: Lsn, writer: &mut Writer) -> Result<bool> {
-        // All that it had seen is before it.
+        // Every transaction that this one had seen precedes it in the stream.
         let vector = VersionVector::new();
         // Commit times can be out of order, and the rows of a group have the time of its last transaction. A
         // transaction must not lose against the applied ones of its own origin.

@@ -22,11 +22,11 @@ pub use session::SERVER_VERSION_MIN;
 
 /// The size of a read chunk, in bytes.
 const READ_BYTES: usize = 64 * 1024;
-/// With less room than this a new chunk is made before the next read, in bytes.
+/// A new chunk is allocated before the next read if less space than this remains, in bytes.
 const READ_ROOM_BYTES_MIN: usize = 16 * 1024;
 /// A buffer larger than this is released after its use, in bytes.
 const BUFFER_KEEP_BYTES: usize = 1024 * 1024;
-/// The longest message a server may send unless [`Reader::set_message_bytes_max`] says else: a field has at most 1 GiB.
+/// The default message size limit (see [`Reader::set_message_bytes_max`]). A field has at most 1 GiB.
 pub const MESSAGE_BYTES_MAX: usize = 1024 * 1024 * 1024 + 64 * 1024;
 
 /// A logged-in session, not yet split.
@@ -55,7 +55,7 @@ pub struct Writer {
     buffer: BytesMut,
 }
 
-/// The right to cancel whatever statement a session is running.
+/// A handle for canceling the running statement of a session.
 #[derive(Clone)]
 pub struct CancelToken {
     config: Config,
@@ -64,9 +64,9 @@ pub struct CancelToken {
 }
 
 impl Connection {
-    /// Opens a session, `replication` making it a logical walsender.
+    /// Opens a session; with `replication`, a logical walsender session.
     ///
-    /// Errors say address, role and database; see [`crate::ErrorKind`] for the cases.
+    /// Errors include the address, role and database; see [`crate::ErrorKind`] for the cases.
     pub async fn connect(config: &Config, replication: bool) -> Result<Self> {
         transport::log_in(config, |socket| async move {
             let (read, write) = socket.split()?;
@@ -80,17 +80,17 @@ impl Connection {
         &self.parameters
     }
 
-    /// The server's major version; `None` when it does not say (a pooler).
+    /// The server's major version; `None` if the server (a pooler) does not report it.
     pub fn server_version(&self) -> Option<u32> {
         self.server_version
     }
 
-    /// The process id of the server's side.
+    /// The process ID of the backend.
     pub fn backend_pid(&self) -> u32 {
         self.cancel.pid
     }
 
-    /// The right to cancel this session's statements.
+    /// A handle for canceling this session's statements.
     pub fn cancel_token(&self) -> CancelToken {
         self.cancel.clone()
     }
@@ -184,7 +184,7 @@ impl Connection {
         result.and(sent)
     }
 
-    /// Says goodbye and closes.
+    /// Sends Terminate and closes the connection.
     pub async fn close(mut self) {
         self.writer.close().await;
     }
@@ -200,15 +200,15 @@ impl Reader {
         }
     }
 
-    /// Limits a message to `bytes`, its five bytes of header not counted.
+    /// Limits messages to `bytes`, excluding the five-byte header.
     pub fn set_message_bytes_max(&mut self, bytes: usize) {
         self.message_bytes_max = bytes;
     }
 
     /// The next message: its tag and body, a slice of the read buffer. Cancel safe.
     ///
-    /// Errors when the server has closed ([`crate::ErrorKind::Closed`]), on IO, and on a length that is impossible
-    /// or over the limit ([`crate::ErrorKind::Protocol`]); the session is then over.
+    /// Fails if the server has closed the connection ([`crate::ErrorKind::Closed`]), on an I/O error, and on an invalid
+    /// or excessive length ([`crate::ErrorKind::Protocol`]). The session is then unusable.
     #[inline]
     pub async fn next(&mut self) -> Result<(u8, Bytes)> {
         loop {
@@ -219,7 +219,7 @@ impl Reader {
         }
     }
 
-    /// The next message if it is here as a whole, without a system call.
+    /// The next message if it is completely buffered, without a system call.
     #[inline]
     pub fn try_next(&mut self) -> Result<Option<(u8, Bytes)>> {
         let Some(length) = self.message_bytes()? else { return Ok(None) };
@@ -252,7 +252,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether [`Reader::next`] would return at once, without a system call.
+    /// Whether [`Reader::next`] would return immediately, without a system call.
     #[inline]
     pub fn buffered(&self) -> bool {
         match self.message_bytes() {
@@ -261,16 +261,16 @@ impl Reader {
         }
     }
 
-    /// Tells that nothing will be read for a while: until the next read, what arrives wakes nobody.
+    /// Pauses readiness notifications: until the next read, incoming data wakes no task.
     ///
-    /// Errors when the system does not let go of the socket; the session is then over.
+    /// Fails if the socket cannot be deregistered. The session is then unusable.
     pub fn rest(&mut self) -> Result<()> {
         self.half
             .rest()
             .map_err(|error| Error::io("could not suspend reading from PostgreSQL", error))
     }
 
-    /// The bytes of the next message with its header, once the header is here.
+    /// The size of the next message including its header, once the header has arrived.
     #[inline]
     fn message_bytes(&self) -> Result<Option<usize>> {
         let Some(header) = self.buffer.first_chunk::<5>() else { return Ok(None) };
@@ -284,7 +284,7 @@ impl Reader {
         Ok(Some(1 + length))
     }
 
-    /// Reads once. The buffer grows with what has come, never with what a length promises.
+    /// Reads once. The buffer grows with the received data, never with a declared length.
     pub(crate) async fn fill(&mut self) -> Result<()> {
         let have = self.buffer.len();
         if self.buffer.capacity() - have < READ_ROOM_BYTES_MIN {
@@ -324,8 +324,7 @@ impl Writer {
         self.shared.iter().map(Bytes::len).sum::<usize>() + self.buffer.len()
     }
 
-    /// Sends what the buffer holds, by one system call if the socket takes it. Cancel safe: what was not sent stays
-    /// in the buffer.
+    /// Sends the buffer, with one system call if the socket accepts it all. Cancel safe: unsent bytes stay buffered.
     pub async fn flush(&mut self) -> Result<()> {
         let failed = |error| Error::io("could not write to PostgreSQL", error);
         let large = self.buffer.len() > BUFFER_KEEP_BYTES;
@@ -347,7 +346,7 @@ impl Writer {
         self.half.flush().await.map_err(failed)
     }
 
-    /// Says goodbye and closes this direction; failures do not matter any more.
+    /// Sends Terminate and closes this direction, ignoring errors.
     pub async fn close(&mut self) {
         frontend::terminate(&mut self.buffer);
         if self.flush().await.is_ok() {
@@ -357,8 +356,8 @@ impl Writer {
 }
 
 impl CancelToken {
-    /// Asks the server to cancel the session's running statement, and waits until the server has taken the request.
-    /// Whether there was a statement to cancel is not told.
+    /// Asks the server to cancel the session's running statement, and waits until the server has received the request.
+    /// The server does not report whether a statement was running.
     pub async fn cancel(&self) -> Result<()> {
         transport::in_time(&self.config, async {
             let mut socket = transport::open(&self.config).await?;

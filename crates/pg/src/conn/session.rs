@@ -14,17 +14,17 @@ use crate::scram::{Channel, ClientExchange};
 use crate::wire::backend::{self, ServerError};
 use crate::wire::frontend;
 
-/// The oldest major version of PostgreSQL that is served.
+/// The oldest supported major version of PostgreSQL.
 pub const SERVER_VERSION_MIN: u32 = 15;
 
-/// Where an authentication stands. A server that claims success in the middle of SCRAM has not proved itself.
+/// The state of authentication. A server that reports success in the middle of SCRAM has not authenticated itself.
 enum Exchange {
     None,
     Scram(Box<ClientExchange>),
     ScramProved,
 }
 
-/// Sends the start-up message and answers until the server is ready for a query.
+/// Sends the startup message and responds to the server until it is ready for a query.
 pub(super) async fn start(
     config: &Config,
     replication: bool,
@@ -50,7 +50,7 @@ pub(super) async fn start(
     Ok(Connection { reader, writer, parameters, server_version, cancel })
 }
 
-/// Proves the password in the way the server asks for.
+/// Authenticates with the method that the server requests.
 async fn authenticate(config: &Config, reader: &mut Reader, writer: &mut Writer) -> Result<()> {
     let failed = |what: String| {
         let (user, database, address) = (&config.user, &config.database, config.address());
@@ -127,7 +127,7 @@ fn put(writer: &mut Writer, password: &[u8]) -> Result<()> {
     })
 }
 
-/// Takes the settings and the cancel key until the server is ready.
+/// Reads the parameters and the cancel key until the server is ready.
 async fn settle(
     config: &Config,
     reader: &mut Reader,
@@ -154,7 +154,7 @@ async fn settle(
     }
 }
 
-/// The server's major version, refused when too old.
+/// The server's major version; an error if it is too old.
 pub(crate) fn check_version(config: &Config, text: Option<&str>) -> Result<Option<u32>> {
     let digits = |text: &str| {
         let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -175,7 +175,7 @@ pub(crate) fn check_version(config: &Config, text: Option<&str>) -> Result<Optio
     }
 }
 
-/// A session that broke off before it began.
+/// The error for a connection that was lost during startup.
 fn unserved(config: &Config, error: Error) -> Error {
     let (user, database) = (&config.user, &config.database);
     let address = config.address();
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions() {
+    fn server_versions_are_parsed_and_old_versions_are_rejected() {
         let config = Config::default();
         for (text, major) in [("15.13 (Debian 15.13-0)", 15), ("18beta1", 18), ("16", 16)] {
             assert_eq!(check_version(&config, Some(text)).unwrap(), Some(major));

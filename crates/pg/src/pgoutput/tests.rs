@@ -30,7 +30,7 @@ fn golden(hex: &str, expected: Expect) {
 }
 
 #[test]
-fn a_begin() {
+fn decodes_begin() {
     golden(
         "420000000001543f00000303e7ab54b02f000002db",
         expect![
@@ -40,7 +40,7 @@ fn a_begin() {
 }
 
 #[test]
-fn a_commit() {
+fn decodes_commit() {
     golden(
         "43000000000001543f000000000001543f30000303e7ab54b02f",
         expect![[r#"
@@ -50,7 +50,7 @@ fn a_commit() {
 }
 
 #[test]
-fn an_origin() {
+fn decodes_origin() {
     golden(
         "4f0000000000abcdef706565725f3200",
         expect![[r#"
@@ -60,7 +60,7 @@ fn an_origin() {
 }
 
 #[test]
-fn a_type() {
+fn decodes_type() {
     golden(
         "59000040017075626c6963006d6f6f6400",
         expect![[r#"Type { id: 16385, schema: "public", name: "mood" }"#]],
@@ -68,7 +68,7 @@ fn a_type() {
 }
 
 #[test]
-fn a_relation() {
+fn decodes_relation() {
     golden(
         "52000040057075626c69630074006400040169640000000017ffffffff006e616d650000000019ff \
          ffffff006665656c696e670000004001ffffffff006269670000000019ffffffff",
@@ -82,7 +82,7 @@ fn a_relation() {
 }
 
 #[test]
-fn a_full_relation() {
+fn decodes_relation_with_replica_identity_full() {
     golden(
         "520000400c7075626c696300660066000201610000000017ffffffff01620000000019ffffffff",
         expect![[r#"
@@ -93,7 +93,7 @@ fn a_full_relation() {
 }
 
 #[test]
-fn an_insert() {
+fn decodes_insert() {
     golden(
         "490000400c4e000274000000013174000000036f6c64",
         expect![[r#"
@@ -103,7 +103,7 @@ fn an_insert() {
 }
 
 #[test]
-fn an_update_with_unchanged_toast() {
+fn decodes_update_with_unchanged_toast() {
     golden(
         "55000040054e00047400000001317400000001626e75",
         expect![[r#"
@@ -114,7 +114,7 @@ fn an_update_with_unchanged_toast() {
 }
 
 #[test]
-fn an_update_of_the_key() {
+fn decodes_update_of_the_key() {
     golden(
         "55000040054b00047400000001316e6e6e4e00047400000001327400000001626e75",
         expect![[r#"
@@ -125,7 +125,7 @@ fn an_update_of_the_key() {
 }
 
 #[test]
-fn an_update_of_a_full_row() {
+fn decodes_update_with_full_old_row() {
     golden(
         "550000400c4f000274000000013174000000036f6c644e00027400000001316e",
         expect![[r#"
@@ -136,7 +136,7 @@ fn an_update_of_a_full_row() {
 }
 
 #[test]
-fn a_delete() {
+fn decodes_delete() {
     golden(
         "44000040054b00047400000001326e6e6e",
         expect![[r#"
@@ -146,7 +146,7 @@ fn a_delete() {
 }
 
 #[test]
-fn a_delete_of_a_full_row() {
+fn decodes_delete_with_full_old_row() {
     golden(
         "440000400c4f00027400000001316e",
         expect![[r#"
@@ -156,7 +156,7 @@ fn a_delete_of_a_full_row() {
 }
 
 #[test]
-fn a_truncate() {
+fn decodes_truncate() {
     golden(
         "540000000203000040050000400c",
         expect![[r#"
@@ -166,7 +166,7 @@ fn a_truncate() {
 }
 
 #[test]
-fn a_transactional_message() {
+fn decodes_transactional_message() {
     golden(
         "4d01000000000154599064646c000000000568656c6c6f",
         expect![[r#"
@@ -176,7 +176,7 @@ fn a_transactional_message() {
 }
 
 #[test]
-fn a_free_message() {
+fn decodes_nontransactional_message() {
     golden(
         "4d000000000001545a006e6f746500000000036e6f77",
         expect![[r#"
@@ -197,7 +197,7 @@ fn value() -> impl Strategy<Value = Value<'static>> {
 
 proptest! {
     #[test]
-    fn nothing_panics(message: Vec<u8>, tag in "[BCORYIUDTM]") {
+    fn arbitrary_messages_do_not_panic(message: Vec<u8>, tag in "[BCORYIUDTM]") {
         let _ = (decode(&message), peek(&message));
         let tagged = [tag.as_bytes(), &message].concat();
         let _ = (decode(&tagged), peek(&tagged));
@@ -205,7 +205,7 @@ proptest! {
     }
 
     #[test]
-    fn a_check_says_what_decoding_would(
+    fn check_accepts_the_same_messages_as_decode(
         columns in prop::collection::vec("[a-z\u{e9}]{0,4}", 0..5), at: prop::sample::Index, byte: u8, cut: bool,
     ) {
         let mut message = b"R\x00\x00\x40\x01s\x00t\x00d".to_vec();
@@ -249,9 +249,9 @@ proptest! {
     }
 }
 
-/// A few bytes that promise four billion relations, or 65535 values, get no memory for them.
+/// No memory is allocated for a short message that declares four billion relations, or 65535 values.
 #[test]
-fn promises_are_not_believed() {
+fn counts_and_lengths_beyond_the_message_are_rejected() {
     assert!(decode(&bytes("54 ffffffff 00")).is_err());
     assert!(decode(&bytes("49 00000001 4e ffff 6e")).is_err());
     assert!(decode(&bytes("49 00000001 4e 0001 74 ffffffff")).is_err());

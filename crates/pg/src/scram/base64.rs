@@ -24,7 +24,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn of_rfc_4648() {
+    fn matches_the_rfc_4648_test_vectors() {
         for (bytes, text) in
             [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
         {
@@ -34,7 +34,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_none() {
+    fn invalid_base64_is_rejected() {
         for text in
             ["A", "Zg", "Zg=", "Z===", "====", "Zg==Zm9v", "Zm9v\n", " Zm9", "Zm9-", "Z=9v", "Zm=v"]
         {
@@ -49,12 +49,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trips(bytes: Vec<u8>) {
+        fn arbitrary_bytes_round_trip(bytes: Vec<u8>) {
             prop_assert_eq!(decode(encode(&bytes).as_bytes()), Some(bytes));
         }
 
         #[test]
-        fn nothing_panics(bytes: Vec<u8>, text in "[A-Za-z0-9+/=]{0,12}") {
+        fn arbitrary_input_does_not_panic(bytes: Vec<u8>, text in "[A-Za-z0-9+/=]{0,12}") {
             let _ = decode(&bytes);
             if let Some(decoded) = decode(text.as_bytes()) {
                 prop_assert_eq!(decoded.len().div_ceil(3), text.len() / 4);

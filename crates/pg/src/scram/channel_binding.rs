@@ -85,7 +85,7 @@ mod tests {
         der(OBJECT_IDENTIFIER, &[family, &[last]].concat())
     }
 
-    /// What stands where it must in a certificate with this signature algorithm.
+    /// A minimal certificate with this signature algorithm.
     fn certificate(algorithm: &[u8]) -> Vec<u8> {
         let signed = der(SEQUENCE, &[7; 300]);
         der(SEQUENCE, &[signed, der(SEQUENCE, algorithm), der(3, &[0; 64])].concat())
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn real_certificates() {
+    fn generated_certificates_are_hashed_by_their_signature_algorithm() {
         for (algorithm, hash) in [
             (&rcgen::PKCS_ECDSA_P256_SHA256, Some(&SHA256)),
             (&rcgen::PKCS_ECDSA_P384_SHA384, Some(&SHA384)),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn every_algorithm() {
+    fn each_signature_algorithm_selects_the_expected_hash() {
         for (family, last, hash) in [
             (PKCS_1, 4, Some(&SHA256)),
             (PKCS_1, 5, Some(&SHA256)),
@@ -137,7 +137,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(mut bytes: Vec<u8>, at: usize, byte: u8, cut: usize) {
+        fn malformed_certificates_do_not_panic(mut bytes: Vec<u8>, at: usize, byte: u8, cut: usize) {
             tls_server_end_point(&bytes);
             bytes = certificate(&identifier(PKCS_1, 11));
             let index = at % bytes.len();

@@ -8,22 +8,22 @@ use ring::hmac;
 use super::message::{Attributes, is_nonce};
 use super::{BOUND_HEADER, KeyCache, Keys, PLAIN, PLUS, ScramError, base64};
 
-/// What a client binds its proof to.
+/// The channel to which a client binds its proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Channel {
-    /// A connection in clear, or one whose certificate has no hash of its own.
+    /// An unencrypted connection, or one whose certificate has no usable hash.
     Unbound,
-    /// A connection by TLS whose server has not offered to bind it: one that has offered it, while somebody in between
-    /// left that out, refuses the login.
+    /// A TLS connection on which the server did not offer channel binding. If a man in the middle removed the offer,
+    /// the server rejects the login.
     NotOffered,
-    /// A connection by TLS to the server whose certificate has this hash
+    /// A TLS connection to the server whose certificate has this hash
     /// ([`tls_server_end_point`](super::tls_server_end_point)).
     EndPoint(Vec<u8>),
 }
 
 impl Channel {
-    /// For a connection whose server has a certificate with this hash (`None` without TLS) and offers these mechanisms.
-    /// `None` when SCRAM-SHA-256 is not among them in any form.
+    /// Chooses the binding from the hash of the server's certificate (`None` without TLS) and the offered mechanisms.
+    /// Returns `None` if no variant of SCRAM-SHA-256 is offered.
     pub fn choose(end_point: Option<Vec<u8>>, offered: &[&[u8]]) -> Option<Self> {
         let offers = |mechanism: &str| offered.contains(&mechanism.as_bytes());
         match end_point {
@@ -34,7 +34,7 @@ impl Channel {
         }
     }
 
-    /// What a client begins with.
+    /// The GS2 header.
     fn header(&self) -> &'static [u8] {
         match self {
             Self::Unbound => b"n,,",
@@ -43,7 +43,7 @@ impl Channel {
         }
     }
 
-    /// The beginning of the client-final-message that says what is bound.
+    /// The channel binding attribute at the start of the client-final-message.
     fn binding(&self) -> String {
         let hash = match self {
             Self::EndPoint(hash) => &hash[..],
@@ -53,17 +53,17 @@ impl Channel {
     }
 }
 
-/// One login to a server by SCRAM-SHA-256: [`first`](Self::first), [`reply`](Self::reply),
-/// [`verify`](Self::verify). The server's verifier must be the one that the keys are of.
+/// One SCRAM-SHA-256 login to a server: [`first`](Self::first), [`reply`](Self::reply), [`verify`](Self::verify). The
+/// keys must match the server's verifier.
 pub struct ClientExchange {
     secret: Secret,
     channel: Channel,
     nonce: String,
-    /// What both sides have signed, once we have, and the keys for that.
+    /// The message that both sides sign, and the keys for it; set once the client has signed.
     signed: Option<(Vec<u8>, Arc<Keys>)>,
 }
 
-/// What a client knows.
+/// The client's credentials.
 enum Secret {
     Keys(Arc<Keys>),
     Password(String, KeyCache),
@@ -93,7 +93,7 @@ impl ClientExchange {
         Self { secret, channel, nonce: base64::encode(&nonce), signed: None }
     }
 
-    /// The mechanism that the channel asks for.
+    /// The mechanism that the channel requires.
     pub fn mechanism(&self) -> &'static str {
         match self.channel {
             Channel::Unbound | Channel::NotOffered => PLAIN,
@@ -101,7 +101,7 @@ impl ClientExchange {
         }
     }
 
-    /// The client-first-message. It names no user: PostgreSQL takes the one of the start-up packet.
+    /// The client-first-message. It has no user name, because PostgreSQL uses the one in the startup packet.
     pub fn first(&self) -> Vec<u8> {
         [self.channel.header(), self.bare().as_bytes()].concat()
     }
@@ -110,9 +110,9 @@ impl ClientExchange {
         format!("n=,r={}", self.nonce)
     }
 
-    /// Takes the server-first-message; gives the client-final-message.
+    /// Takes the server-first-message and returns the client-final-message.
     ///
-    /// Errors when it is malformed or answers another client.
+    /// Fails if the message is malformed or responds to another client.
     pub fn reply(&mut self, server_first: &[u8]) -> Result<Vec<u8>, ScramError> {
         let mut attributes = Attributes::of(server_first)?;
         if attributes.rest.starts_with(b"m") {
@@ -140,9 +140,9 @@ impl ClientExchange {
         Ok(message)
     }
 
-    /// Takes the server-final-message; whether the server knows the same verifier.
+    /// Takes the server-final-message and checks that the server has the same verifier.
     ///
-    /// Errors when it does not, when it refuses the proof, and when the message is malformed or comes too early.
+    /// Fails if it does not, if the server rejects the proof, or if the message is malformed or premature.
     pub fn verify(&self, server_final: &[u8]) -> Result<(), ScramError> {
         let too_early = ScramError::Malformed("the message is out of sequence");
         let (signed, keys) = self.signed.as_ref().ok_or(too_early)?;
@@ -160,7 +160,7 @@ impl ClientExchange {
         hmac::verify(&key, signed, &signature).map_err(|_| ScramError::ServerSignature)
     }
 
-    /// Takes the place of the random nonce.
+    /// Replaces the random nonce.
     #[cfg(test)]
     pub(super) fn set_nonce(&mut self, nonce: &str) {
         self.nonce = nonce.to_owned();
@@ -168,7 +168,7 @@ impl ClientExchange {
 }
 
 impl Keys {
-    /// What proves to a server that one knows them.
+    /// The client proof for these keys.
     fn proof(&self, signed: &[u8]) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.stored_key());
         let signature = hmac::sign(&key, signed);

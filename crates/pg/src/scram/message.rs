@@ -5,7 +5,7 @@ use super::ScramError;
 /// The longest message of an exchange, in bytes; the server's own limit (`PG_MAX_SASL_MESSAGE_LENGTH`).
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// What of a message has not been read yet.
+/// The unread part of a message.
 pub(super) struct Attributes<'a> {
     pub(super) rest: &'a [u8],
 }
@@ -48,7 +48,7 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// Whether a nonce is of the characters that the standard allows: printable and no comma.
+/// Whether a nonce has only the characters that the standard allows: printable ones other than a comma.
 pub(super) fn is_nonce(nonce: &[u8]) -> bool {
     nonce.iter().all(|byte| byte.is_ascii_graphic() && *byte != b',')
 }

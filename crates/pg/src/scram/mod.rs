@@ -29,13 +29,13 @@ pub const ITERATIONS: u32 = 4096;
 const KEY_BYTES: usize = digest::SHA256_OUTPUT_LEN;
 /// The length of PostgreSQL's salts, in bytes.
 const SALT_BYTES: usize = 16;
-/// What a verifier's text begins with.
+/// The prefix of a verifier's text form.
 const SCHEME: &str = "SCRAM-SHA-256";
 /// SCRAM-SHA-256 without channel binding.
 const PLAIN: &str = "SCRAM-SHA-256";
 /// SCRAM-SHA-256 bound to the TLS connection it runs on.
 const PLUS: &str = "SCRAM-SHA-256-PLUS";
-/// What a client that binds the channel begins with, in its first message and in what it binds.
+/// The GS2 header of a client that uses channel binding, in its first message and in its binding data.
 const BOUND_HEADER: &[u8] = b"p=tls-server-end-point,,";
 
 /// The text `SCRAM-SHA-256$<iterations>:<salt>$<stored key>:<server key>` for `CREATE ROLE … PASSWORD '…'`.
@@ -53,7 +53,7 @@ pub fn verifier(password: &str, salt: [u8; SALT_BYTES], iterations: u32) -> Stri
     )
 }
 
-/// What a server stores of a password: enough to check it, not enough to log in elsewhere.
+/// The secret that a server stores for a password: enough to check it, but not to log in elsewhere.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
     /// The rounds of PBKDF2, at least one.
@@ -64,12 +64,12 @@ pub struct Verifier {
     pub stored_key: [u8; KEY_BYTES],
     /// The key by which a server proves that it holds this verifier.
     pub server_key: [u8; KEY_BYTES],
-    /// Whether it is of nobody, so that no proof may fit.
+    /// Whether it is a mock verifier, which no proof may match.
     is_mock: bool,
 }
 
 impl Verifier {
-    /// Reads `pg_authid.rolpassword`; `None` when it is no SCRAM verifier (an MD5 hash, for one).
+    /// Parses `pg_authid.rolpassword`; `None` if it is not a SCRAM verifier (for example, an MD5 hash).
     pub fn parse(text: &str) -> Option<Self> {
         let (head, keys) = text.strip_prefix(SCHEME)?.strip_prefix('$')?.split_once('$')?;
         let (iterations, salt) = head.split_once(':')?;
@@ -84,8 +84,8 @@ impl Verifier {
         })
     }
 
-    /// A verifier for a user without one, so that an attacker cannot tell by the challenge who exists. The salt of a
-    /// user is always the same for the same `secret`, which must stay unknown; no password fits.
+    /// A mock verifier for a user that has none, so that the challenge does not reveal which users exist. A user's salt
+    /// is constant for a given `secret`, which must not be disclosed. No password matches.
     pub fn mock(user: &str, secret: &[u8; KEY_BYTES]) -> Self {
         let hash = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), user.as_bytes());
         Self {
@@ -97,12 +97,12 @@ impl Verifier {
         }
     }
 
-    /// Whether it is of this password. Takes as long as `iterations` say.
+    /// Whether this password matches. The cost is proportional to `iterations`.
     pub fn is_of(&self, password: &str) -> bool {
         self.keys_of(password).is_some()
     }
 
-    /// The keys of this password, if the verifier is of it. Takes as long as `iterations` say.
+    /// The keys of this password, if it matches the verifier. The cost is proportional to `iterations`.
     pub fn keys_of(&self, password: &str) -> Option<Keys> {
         let keys = Keys::of(password, &self.salt, NonZeroU32::new(self.iterations)?);
         (!self.is_mock && keys.fit(self)).then_some(keys)
@@ -116,14 +116,14 @@ impl fmt::Debug for Verifier {
     }
 }
 
-/// What a client's proof reveals: enough to log in wherever the same verifier is stored. Overwritten when dropped.
+/// The keys recovered from a client's proof, which can log in wherever the same verifier is stored. Zeroed on drop.
 pub struct Keys {
     client_key: [u8; KEY_BYTES],
     server_key: [u8; KEY_BYTES],
 }
 
 impl Keys {
-    /// The keys of a password. Takes as long as `rounds` say.
+    /// Derives the keys of a password. The cost is proportional to `rounds`.
     fn of(password: &str, salt: &[u8], rounds: NonZeroU32) -> Self {
         // As the server does: a password that SASLprep forbids is used as it is.
         let prepared = stringprep::saslprep(password).unwrap_or(password.into());
@@ -136,7 +136,7 @@ impl Keys {
         keys
     }
 
-    /// For another process that is to log in with them.
+    /// Serializes the keys for another process that logs in with them.
     pub fn to_bytes(&self) -> [[u8; KEY_BYTES]; 2] {
         [self.client_key, self.server_key]
     }
@@ -146,13 +146,13 @@ impl Keys {
         Self { client_key, server_key }
     }
 
-    /// Whether they log in where this verifier is stored; no longer when the password has been changed.
+    /// Whether the keys match this verifier. They stop matching when the password is changed.
     pub fn fit(&self, verifier: &Verifier) -> bool {
         are_equal(&self.stored_key(), &verifier.stored_key)
             && are_equal(&self.server_key, &verifier.server_key)
     }
 
-    /// The hash of the client's key, which a verifier has of it.
+    /// The hash of the client key, as stored in a verifier.
     fn stored_key(&self) -> [u8; KEY_BYTES] {
         let mut stored_key = [0; KEY_BYTES];
         stored_key.copy_from_slice(digest::digest(&digest::SHA256, &self.client_key).as_ref());
@@ -164,7 +164,7 @@ impl Drop for Keys {
     fn drop(&mut self) {
         self.client_key.fill(0);
         self.server_key.fill(0);
-        // Keeps the compiler from leaving out what nobody reads.
+        // Keeps the compiler from eliminating the dead stores.
         std::hint::black_box(&self);
     }
 }
@@ -175,33 +175,33 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// Why a login by SCRAM has failed. The session is to be closed.
+/// Why a SCRAM login has failed. The session must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScramError {
-    /// The other side breaks the protocol.
+    /// The peer violated the protocol.
     #[error("malformed SCRAM message: {0}")]
     Malformed(&'static str),
-    /// The client has chosen what was not offered.
+    /// The client chose a mechanism that was not offered.
     #[error("client selected an invalid SASL authentication mechanism")]
     Mechanism,
-    /// The other side needs what neither PostgreSQL nor we support.
+    /// The peer requires a feature that neither PostgreSQL nor this crate supports.
     #[error("unsupported SCRAM feature: {0}")]
     Unsupported(&'static str),
-    /// The client could bind the channel but has been told that we cannot: somebody stands in between.
+    /// The client supports channel binding but believes that the server does not, which indicates a man in the middle.
     #[error(
         "SCRAM channel binding negotiation error: the client supports channel binding but thinks the server does not"
     )]
     Downgrade,
-    /// The client has bound another channel: somebody stands in between.
+    /// The client bound a different channel, which indicates a man in the middle.
     #[error("SCRAM channel binding check failed")]
     Binding,
-    /// The proof is of another password, or there is no such user.
+    /// The password is wrong, or the user does not exist.
     #[error("password authentication failed")]
     Password,
-    /// A server has answered our proof with this error.
+    /// The server rejected the proof with this error.
     #[error("the server rejected the SCRAM proof: {0}")]
     Refused(String),
-    /// A server does not hold the verifier that the keys are of.
+    /// The server does not have the verifier that matches the keys.
     #[error("invalid SCRAM server signature: the server does not have this password's verifier")]
     ServerSignature,
 }
@@ -218,13 +218,13 @@ impl ScramError {
     }
 }
 
-/// The rounds as a verifier or a challenge has them: digits, at least one.
+/// Parses the iteration count of a verifier or a challenge: digits only, with a value of at least one.
 fn read_iterations(text: &[u8]) -> Option<u32> {
     let digits = std::str::from_utf8(text).ok()?;
     digits.parse().ok().filter(|rounds| *rounds > 0 && !digits.starts_with('+'))
 }
 
-/// Whether two keys are the same, in a time that does not tell where they differ.
+/// Compares two keys in constant time.
 fn are_equal(left: &[u8], right: &[u8]) -> bool {
     let pairs = left.iter().zip(right);
     let difference = pairs.fold(0, |sum, (left, right)| std::hint::black_box(sum | (left ^ right)));

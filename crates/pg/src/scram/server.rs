@@ -11,39 +11,40 @@ pub struct ServerExchange {
     end_point: Option<Vec<u8>>,
     /// Our part of the nonce.
     nonce: String,
-    /// What of the first two messages the second half needs; `None` before and after.
+    /// The state from the first two messages that the second step needs; `None` outside the exchange.
     begun: Option<ExchangeState>,
-    /// Whether the first half has been tried: a nonce serves once.
+    /// Whether the first step has been attempted. A nonce is used only once.
     is_used: bool,
 }
 
 struct ExchangeState {
-    /// What the client must bind, in base64.
+    /// The channel binding data expected from the client, in base64.
     binding: String,
     /// Whether the channel is bound.
     is_bound: bool,
     /// Both parts of the nonce.
     nonce: Vec<u8>,
-    /// The beginning of what is signed: the client's first message and ours.
+    /// The start of the signed message: the client-first-message and the server-first-message.
     signed: Vec<u8>,
 }
 
 impl ServerExchange {
-    /// A login against `verifier`. `end_point` is what [`tls_server_end_point`](super::tls_server_end_point) gives of
-    /// our certificate when the client is connected by TLS; `nonce` is random and never used twice.
+    /// A login against `verifier`. For a TLS client, `end_point` is the result of
+    /// [`tls_server_end_point`](super::tls_server_end_point) for the server's certificate. `nonce` must be random and
+    /// never reused.
     pub fn new(verifier: Verifier, end_point: Option<Vec<u8>>, nonce: [u8; 18]) -> Self {
         Self { verifier, end_point, nonce: base64::encode(&nonce), begun: None, is_used: false }
     }
 
-    /// What the client may choose from, the best first.
+    /// The offered mechanisms, in order of preference.
     pub fn mechanisms(&self) -> &'static [&'static str] {
         if self.end_point.is_some() { &[PLUS, PLAIN] } else { &[PLAIN] }
     }
 
-    /// Takes the client's choice and its client-first-message; gives the server-first-message.
+    /// Takes the chosen mechanism and the client-first-message, and returns the server-first-message.
     ///
-    /// Errors on a mechanism that was not offered, on a malformed message, on what is not supported, and when the
-    /// client has been made to believe that we do not bind channels.
+    /// Fails on a mechanism that was not offered, a malformed message, an unsupported feature, or a channel binding
+    /// downgrade.
     pub fn first(&mut self, mechanism: &str, client_first: &[u8]) -> Result<Vec<u8>, ScramError> {
         if std::mem::replace(&mut self.is_used, true) {
             return Err(ScramError::Malformed("duplicate client-first-message"));
@@ -69,7 +70,7 @@ impl ServerExchange {
         Ok(server_first)
     }
 
-    /// Reads the part of a client-first-message that says what is bound; gives the rest.
+    /// Parses the GS2 header of a client-first-message, and returns the rest.
     fn read_header<'a>(&self, is_bound: bool, message: &'a [u8]) -> Result<&'a [u8], ScramError> {
         let rest = Attributes::of(message)?.rest;
         if is_bound {
@@ -95,10 +96,10 @@ impl ServerExchange {
         }
     }
 
-    /// Takes the client-final-message; gives the server-final-message and what the proof has revealed.
+    /// Takes the client-final-message, and returns the server-final-message and the keys recovered from the proof.
     ///
-    /// Errors with [`ScramError::Password`] when the proof is not of this password, with others when the message is
-    /// malformed, does not belong to this exchange, or binds another channel.
+    /// Fails with [`ScramError::Password`] if the password is wrong, and with other errors if the message is malformed,
+    /// belongs to another exchange, or binds a different channel.
     pub fn finish(&mut self, client_final: &[u8]) -> Result<(Vec<u8>, Keys), ScramError> {
         let begun =
             self.begun.take().ok_or(ScramError::Malformed("the message is out of sequence"))?;
@@ -151,14 +152,14 @@ impl ServerExchange {
         Ok((format!("v={}", base64::encode(signature.as_ref())).into_bytes(), keys))
     }
 
-    /// Takes the place of the random part of the nonce.
+    /// Replaces the random part of the nonce.
     #[cfg(test)]
     pub(super) fn set_nonce(&mut self, nonce: &str) {
         self.nonce = nonce.to_owned();
     }
 }
 
-/// Why what stands where an authorization identity may stand is refused.
+/// The error for an unexpected value in the authorization identity field.
 fn identity(rest: &[u8]) -> ScramError {
     match rest {
         [b'a', ..] => ScramError::Unsupported("authorization identity"),
@@ -166,7 +167,7 @@ fn identity(rest: &[u8]) -> ScramError {
     }
 }
 
-/// The client's nonce. The user is not read: it is the one of the start-up packet, as with PostgreSQL.
+/// The client's nonce. As in PostgreSQL, the user name is ignored in favor of the one in the startup packet.
 fn read_bare(bare: &[u8]) -> Result<&[u8], ScramError> {
     if bare.starts_with(b"m") {
         return Err(ScramError::Unsupported("mandatory extension"));

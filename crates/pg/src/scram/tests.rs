@@ -56,7 +56,7 @@ fn pass_through_by(
 
 /// Computed by `postgres_protocol::password` (its own test has the same numbers).
 #[test]
-fn the_verifier_of_postgresql() {
+fn verifier_matches_the_postgresql_format() {
     let salt = std::array::from_fn(|index| index as u8 + 1);
     let text = verifier("secret", salt, ITERATIONS);
     assert_eq!(
@@ -70,7 +70,7 @@ fn the_verifier_of_postgresql() {
 }
 
 #[test]
-fn what_is_no_verifier() {
+fn malformed_verifiers_are_rejected() {
     let good = verifier("secret", SALT, ROUNDS);
     assert!(Verifier::parse(&good).is_some());
     for (from, to) in [
@@ -96,7 +96,7 @@ fn what_is_no_verifier() {
 
 /// RFC 7677 §3, both sides.
 #[test]
-fn the_example_of_the_standard() {
+fn exchange_matches_the_rfc_7677_example() {
     const USER_NONCE: &str = "rOprNGfwEbeRWgbNEkqO";
     const FINAL: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
         p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
@@ -111,7 +111,7 @@ fn the_example_of_the_standard() {
     assert_eq!(String::from_utf8(first.clone()).unwrap(), expected);
     let (last, keys) = server.finish(FINAL.as_bytes()).unwrap();
     assert_eq!(last, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
-    // Our client names no user, so its proof is another; that it reads this challenge is what can be shown here.
+    // Our client sends no user name, so its proof differs. This only shows that it parses the challenge.
     let mut client = ClientExchange::new(Arc::new(keys), Channel::Unbound, [0; 18]);
     client.set_nonce(USER_NONCE);
     assert!(client.reply(&first).unwrap().starts_with(&FINAL.as_bytes()[..58]));
@@ -119,14 +119,14 @@ fn the_example_of_the_standard() {
 }
 
 #[test]
-fn logs_in_and_passes_through() {
+fn keys_from_a_login_allow_pass_through_authentication() {
     let mut server = exchange("pencil", None);
     assert_eq!(server.mechanisms(), ["SCRAM-SHA-256"]);
     let unsupported = ChannelBinding::unsupported;
     let keys = log_in(&mut server, "pencil", "SCRAM-SHA-256", unsupported()).unwrap();
     assert!(keys.fit(&stored("pencil")) && !keys.fit(&stored("pen")));
     let again = pass_through(&mut exchange("pencil", None), Arc::new(keys)).unwrap();
-    // A changed password, also with the same salt, ends it.
+    // Changing the password invalidates the keys, even with the same salt.
     let refused = pass_through(&mut exchange("pen", None), Arc::new(again));
     assert_eq!(refused.unwrap_err(), ScramError::Password);
     let mut server = exchange("pencil", None);
@@ -135,7 +135,7 @@ fn logs_in_and_passes_through() {
 }
 
 #[test]
-fn binds_the_channel() {
+fn login_verifies_channel_binding() {
     let hash = b"the hash of a certificate";
     let bound = || ChannelBinding::tls_server_end_point(hash.to_vec());
     let mut server = exchange("pencil", Some(hash));
@@ -144,15 +144,15 @@ fn binds_the_channel() {
     // Binding is the client's choice,
     let mut server = exchange("pencil", Some(hash));
     log_in(&mut server, "pencil", "SCRAM-SHA-256", ChannelBinding::unsupported()).unwrap();
-    // but not if it was lied to, by who is in between,
+    // but login fails if a man in the middle removed the offer,
     let mut server = exchange("pencil", Some(hash));
     let error = log_in(&mut server, "pencil", "SCRAM-SHA-256", ChannelBinding::unrequested());
     assert_eq!(error.unwrap_err().sqlstate(), "28000");
-    // or if another is at the other end.
+    // or if the client sees a different certificate.
     let mut server = exchange("pencil", Some(b"another"));
     let error = log_in(&mut server, "pencil", "SCRAM-SHA-256-PLUS", bound()).unwrap_err();
     assert_eq!((error.sqlstate(), error), ("28000", ScramError::Binding));
-    // Without TLS there is none to bind, and a client may say that it could.
+    // Without TLS there is no channel to bind, and a client may still announce support for binding.
     let mut server = exchange("pencil", None);
     let error = log_in(&mut server, "pencil", "SCRAM-SHA-256-PLUS", bound()).unwrap_err();
     assert_eq!((error.sqlstate(), error), ("08P01", ScramError::Mechanism));
@@ -161,7 +161,7 @@ fn binds_the_channel() {
 }
 
 #[test]
-fn passes_through_bound_to_the_channel() {
+fn pass_through_authentication_verifies_channel_binding() {
     let hash = b"the hash of a certificate";
     let keys = || {
         let none = ChannelBinding::unsupported();
@@ -169,7 +169,7 @@ fn passes_through_bound_to_the_channel() {
     };
     let to = |hash: &[u8]| Channel::EndPoint(hash.to_vec());
     pass_through_by(&mut exchange("pencil", Some(hash)), keys(), to(hash)).unwrap();
-    // Somebody stands in between with a certificate of his own, or leaves out what the server offers.
+    // A man in the middle presents another certificate, or removes the server's offer of channel binding.
     let refused = pass_through_by(&mut exchange("pencil", Some(hash)), keys(), to(b"another"));
     assert_eq!(refused.unwrap_err(), ScramError::Binding);
     let refused = pass_through_by(&mut exchange("pencil", Some(hash)), keys(), Channel::NotOffered);
@@ -178,7 +178,7 @@ fn passes_through_bound_to_the_channel() {
 }
 
 #[test]
-fn the_client_binds_what_it_can() {
+fn the_client_uses_channel_binding_when_available() {
     let (plain, plus, other) = (&b"SCRAM-SHA-256"[..], &b"SCRAM-SHA-256-PLUS"[..], &b"OAUTH"[..]);
     let hash = || Some(b"hash".to_vec());
     for (end_point, offered, chosen) in [
@@ -196,7 +196,7 @@ fn the_client_binds_what_it_can() {
 }
 
 #[test]
-fn nobody_is_like_somebody() {
+fn an_unknown_role_gets_a_plausible_mock_verifier() {
     let mock = |user: &str| Verifier::mock(user, &[1; 32]);
     assert_eq!(mock("eve"), mock("eve"));
     assert_ne!(mock("eve").salt, mock("adam").salt);
@@ -209,9 +209,9 @@ fn nobody_is_like_somebody() {
     assert!(!mock("eve").is_of("secret"));
 }
 
-/// One entry per rule of the first message, as PostgreSQL answers it.
+/// One case per rule of the first message, with PostgreSQL's response.
 #[test]
-fn first_messages() {
+fn client_first_message_is_validated_as_in_postgresql() {
     let (plain, plus) = ("SCRAM-SHA-256", "SCRAM-SHA-256-PLUS");
     let long = format!("n,,n=,r={}", "x".repeat(MESSAGE_BYTES_MAX));
     for (mechanism, tls, message, state) in [
@@ -253,15 +253,15 @@ fn first_messages() {
         if let Ok(first) = answer {
             let start = format!("r=abc{},s=", base64::encode(&[7; 18]));
             assert!(first.starts_with(start.as_bytes()));
-            // A nonce serves once.
+            // A nonce is used only once.
             assert!(server.first(mechanism, message.as_bytes()).is_err());
         }
     }
 }
 
-/// Changes of a right final message, each for another reason.
+/// Modifications of a valid final message, each invalid for a different reason.
 #[test]
-fn final_messages() {
+fn altered_client_final_messages_are_rejected() {
     let finish = |change: fn(&str) -> String| {
         let mut server = exchange("pencil", None);
         let mut client = ScramSha256::new(b"pencil", ChannelBinding::unsupported());
@@ -289,14 +289,14 @@ fn final_messages() {
     ] {
         assert_eq!(finish(change), Err("08P01"));
     }
-    // What is signed is what was said: extensions are allowed, but not after signing.
+    // The signature covers the message as sent: extensions are allowed, but cannot be added after signing.
     assert_eq!(finish(|text| text.replace(",p=", ",x=y,p=")), Err("28P01"));
     let mut server = exchange("pencil", None);
     assert_eq!(server.finish(b"c=biws,r=,p=").unwrap_err().sqlstate(), "08P01");
 }
 
 #[test]
-fn a_password_logs_in_and_its_keys_are_kept_for_its_server() {
+fn password_login_caches_keys_per_salt() {
     let kept = KeyCache::default();
     let log_in = |password: &str, server: &mut ServerExchange| {
         let mut client = ClientExchange::of_password(password, &kept, Channel::Unbound, [9; 18]);
@@ -315,7 +315,7 @@ fn a_password_logs_in_and_its_keys_are_kept_for_its_server() {
 }
 
 #[test]
-fn the_client_checks_the_server() {
+fn the_client_validates_server_messages() {
     let keys = Arc::new(Keys { client_key: [1; 32], server_key: [2; 32] });
     let client = || ClientExchange::new(keys.clone(), Channel::Unbound, [9; 18]);
     let nonce = base64::encode(&[9; 18]);
@@ -353,7 +353,7 @@ fn secrets_are_not_printed() {
 
 proptest! {
     #[test]
-    fn every_password(password in "\\PC{0,20}", other in "\\PC{0,20}", hash: Vec<u8>) {
+    fn only_the_correct_password_authenticates(password in "\\PC{0,20}", other in "\\PC{0,20}", hash: Vec<u8>) {
         let binding = ChannelBinding::tls_server_end_point(hash.clone());
         let mut server = exchange(&password, Some(&hash));
         let keys = log_in(&mut server, &password, "SCRAM-SHA-256-PLUS", binding).unwrap();
@@ -366,7 +366,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_panics(
+    fn arbitrary_input_does_not_panic(
         bytes: Vec<u8>, text in "[a-z=,ZQ/+0-9\0]{0,40}", parsed in "(SCRAM-SHA-256)?[$:A-Z0-9=]{0,20}",
     ) {
         let _ = Verifier::parse(&parsed);

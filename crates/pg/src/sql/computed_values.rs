@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_is_the_one_that_was_computed() {
+    fn partition_bounds_are_replaced_by_their_computed_values() {
         let sql = "create table p partition of t for values from (minvalue) to (current_timestamp)";
         let told =
             with_bound(sql, "FOR VALUES FROM (MINVALUE) TO ('2026-01-01 00:00:00+00')").unwrap();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_column_has_the_value_that_its_rows_have_got() {
+    fn the_default_of_a_new_column_is_replaced_by_its_computed_value() {
         let sql =
             "alter table t add column at timestamptz not null default now(), add i int default 7";
         let values = [("at".to_owned(), Some("2026-01-01 00:00:00+00".to_owned()))].into();

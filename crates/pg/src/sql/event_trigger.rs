@@ -9,14 +9,14 @@ use super::{Statement, first_node, parse};
 /// The position of a statement in its query string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatementPosition {
-    /// It was the n-th, from 1, with its tag for which event triggers fired. What was rolled back before it does not
-    /// count; a text that runs again goes on counting.
+    /// The n-th statement, from 1, with its tag for which event triggers fired. Rolled-back statements do not count,
+    /// and the count continues if the query string runs again.
     Fired(usize),
-    /// It is the n-th of all, from 1.
+    /// The n-th of all statements, from 1.
     Statement(usize),
 }
 
-/// The statement of which an event trigger has told; `None` if the text has none like it.
+/// The statement that an event trigger reported; `None` if the query string has no matching statement.
 pub fn fired<'s>(
     statements: &'s [Statement],
     tag: &str,
@@ -40,10 +40,10 @@ pub fn fired<'s>(
     statements.get(index?)
 }
 
-/// The statements that no ROLLBACK of the same text undoes.
+/// The statements that no ROLLBACK in the same query string undoes.
 fn lasting(statements: &[Statement]) -> Vec<usize> {
     let mut lasting: Vec<usize> = Vec::new();
-    // How many there were when the transaction began, and at each of its savepoints.
+    // The number of statements at the start of the transaction, and at each of its savepoints.
     let (mut begun, mut savepoints): (usize, Vec<(String, usize)>) = (0, Vec::new());
     for (index, statement) in statements.iter().enumerate() {
         match transaction_control(statement) {
@@ -61,7 +61,7 @@ fn lasting(statements: &[Statement]) -> Vec<usize> {
             }
             Some((Control::TransStmtRollbackTo, name)) => {
                 let at = savepoints.iter().rposition(|(known, _)| *known == name);
-                // One of an earlier text: everything here came after it.
+                // A savepoint from an earlier query string, which precedes all statements of this one.
                 lasting.truncate(at.map_or(begun, |at| savepoints[at].1));
                 savepoints.truncate(at.map_or(0, |at| at + 1));
             }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_rolled_back_does_not_count() {
+    fn rolled_back_statements_do_not_count() {
         for sql in [
             "begin; create table a (); rollback; create table b ()",
             "create table a (); begin; rollback; create table b ()",
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_runs_again_goes_on_counting() {
+    fn counting_wraps_around_when_a_query_string_runs_again() {
         let sql = "create index a on t (i); create index b on t (j);";
         let text = found(sql, "CREATE INDEX", StatementPosition::Fired(4));
         assert_eq!(text.as_deref(), Some("create index b on t (j)"));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_of_a_long_text_is_found() {
+    fn a_statement_is_found_in_a_long_query_string() {
         let body = "x".repeat(super::super::TEXT_BYTES_MAX + 1);
         let sql = format!("create table a (); insert into a values ('{body}'); create table b ()");
         let text = found(&sql, "CREATE TABLE", StatementPosition::Fired(2));

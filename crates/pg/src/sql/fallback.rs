@@ -9,7 +9,7 @@ struct Word<'a> {
     text: &'a str,
     start: usize,
     end: usize,
-    /// How many parentheses are open around it.
+    /// The parenthesis nesting depth.
     depth: usize,
 }
 
@@ -88,7 +88,7 @@ const VERBS: [(&str, &str); 17] = [
     ("SET", "SET"), ("VALUES", "SELECT"), ("SELECT", "SELECT"),
 ];
 
-/// The tag of one statement, and whether it makes a temporary object.
+/// The tag of one statement, and whether it creates a temporary object.
 pub(super) fn tag_and_temporary(sql: &str) -> pg_query::Result<(&'static str, bool)> {
     let words = words(sql)?;
     // Parentheses and WITH come before the verb of a query.
@@ -129,13 +129,13 @@ fn object_tag(rest: &[&Word<'_>], column: usize) -> (&'static str, bool) {
     (tag, is_temporary(rest))
 }
 
-/// Whether TEMP stands before the object's name, or `pg_temp` in it.
+/// Whether TEMP precedes the object's name, or the name contains `pg_temp`.
 fn is_temporary(words: &[&Word<'_>]) -> bool {
     let mut head = words.iter().take_while(|word| word.text != "(" && !word.is("AS")).take(12);
     head.any(|word| word.is("TEMP") || word.is("TEMPORARY") || word.is("pg_temp"))
 }
 
-/// Whether a keyword stands anywhere in the text, be it in a comment.
+/// Whether a keyword occurs anywhere in the text, even in a comment.
 pub fn mentions(sql: &str, keyword: &str) -> bool {
     traits::contains(sql.as_bytes(), keyword.as_bytes())
 }
@@ -160,7 +160,7 @@ pub(super) fn without_data(sql: &str) -> pg_query::Result<Option<String>> {
     Ok(Some(format!("{query} WITH NO DATA")))
 }
 
-/// An index made or dropped plainly; `None` when nothing was concurrent.
+/// CREATE or DROP INDEX without CONCURRENTLY; `None` if the statement was not concurrent.
 pub(super) fn without_concurrently(sql: &str) -> pg_query::Result<Option<String>> {
     let words = words(sql)?;
     let verb = words.first().is_some_and(|word| word.is("CREATE") || word.is("DROP"));

@@ -2,7 +2,7 @@
 
 use super::traits::Flags;
 
-/// A keyword that says something where it stands.
+/// A keyword that affects classification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Keyword {
     Abort,
@@ -76,7 +76,7 @@ pub(super) enum Keyword {
 }
 
 impl Keyword {
-    /// Whether a parenthesis behind it begins no call, or one that only reads.
+    /// Whether a following parenthesis is either not a call or a read-only call.
     pub(super) fn is_before_parenthesis(self) -> bool {
         use Keyword as K;
         matches!(
@@ -127,7 +127,7 @@ const KEYWORDS: [(&str, Keyword); 64] = [
     ("notify", Keyword::Notify),
 ];
 
-/// What may stand before a parenthesis in a text that only reads: syntax, and functions of PostgreSQL in everyday use.
+/// The words that can precede a parenthesis in a read-only query: syntax, and common built-in functions.
 #[rustfmt::skip]
 const READING: [&str; 137] = [
     "in", "or", "not", "any", "all", "some", "where", "having", "on", "using", "when", "then", "else", "as",
@@ -147,20 +147,20 @@ const READING: [&str; 137] = [
     "clock_timestamp", "join",
 ];
 
-/// What can be, or hold, a function or a view, or be what calls one.
+/// The object types that can be, contain or call a function or a view.
 pub(super) const DEFINITIONS: [&str; 8] =
     ["aggregate", "extension", "function", "operator", "procedure", "routine", "schema", "view"];
 
 /// The longest word in the table, in bytes.
 const LENGTH_MAX: usize = 18;
 
-/// All lists as a hash table with open addresses. What a look at a place needs lies together: most words of a text are
-/// told by one line of the processor's cache, which is cold when a request comes after a pause.
+/// All lists as a hash table with open addressing. The data for one probe is contiguous, so most lookups touch one
+/// cache line. That matters because the CPU cache is cold when a request arrives after a pause.
 static TABLE: [Entry; TABLE_SIZE] = table();
 const TABLE_SIZE: usize = 512;
 const WORDS: usize = KEYWORDS.len() + READING.len() + DEFINITIONS.len();
 
-/// A place in the table; free when its length is zero.
+/// A slot of the table; empty if its length is zero.
 #[derive(Clone, Copy)]
 struct Entry {
     ends: [u64; 2],
@@ -169,7 +169,7 @@ struct Entry {
     index: u8,
 }
 
-/// A word up to this length is told by its [`ends`] alone.
+/// A word up to this length is identified by its [`ends`] alone.
 const ENDS_LENGTH: usize = 16;
 
 const fn table() -> [Entry; TABLE_SIZE] {
@@ -207,11 +207,11 @@ const fn word(index: usize) -> &'static str {
     }
 }
 
-/// The first and the last eight bytes of a word of at least two, the same for letters of both cases. Of a shorter one
-/// they hold all bytes in some order that depends on its length.
+/// The first and last eight bytes of a word of at least two bytes, ignoring case. For a shorter word they contain all
+/// its bytes, in an order that depends on its length.
 #[inline]
 const fn ends(word: &[u8]) -> [u64; 2] {
-    /// Makes capital letters small, and no other byte of a word into one that another word may have there.
+    /// Lowercases letters, without mapping any other byte of a word to a byte that another word can contain.
     const SMALL: u64 = 0x2020_2020_2020_2020;
     let (first, last) = match (word.first_chunk::<8>(), word.last_chunk::<8>()) {
         (Some(first), Some(last)) => (u64::from_le_bytes(*first), u64::from_le_bytes(*last)),
@@ -225,7 +225,7 @@ const fn ends(word: &[u8]) -> [u64; 2] {
     [first | SMALL, last | SMALL]
 }
 
-/// Where a word belongs.
+/// The hash slot of a word.
 #[inline]
 const fn place(ends: [u64; 2], length: usize) -> usize {
     let mixed =
@@ -233,7 +233,7 @@ const fn place(ends: [u64; 2], length: usize) -> usize {
     (mixed >> 40) as usize % TABLE_SIZE
 }
 
-/// The keyword that a word without quotes is.
+/// Looks up an unquoted word.
 #[inline]
 pub(super) fn of(word: &[u8]) -> Option<Keyword> {
     if !(2..=LENGTH_MAX).contains(&word.len()) {
@@ -257,7 +257,7 @@ pub(super) fn of(word: &[u8]) -> Option<Keyword> {
     }
 }
 
-/// What a statement with this verb does by the verb alone.
+/// The flags that follow from a statement's verb alone.
 pub(super) fn flags_of_verb(verb: Keyword) -> Flags {
     use Keyword as K;
     match verb {
@@ -311,25 +311,25 @@ fn effects_of_verb(verb: Keyword) -> Flags {
     }
 }
 
-/// What a name tells.
+/// The classification of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Function {
     /// `set_config`.
     Sets,
     /// The view by which settings can be changed.
     Settings,
-    /// Our class of settings.
+    /// The `synapsedb` prefix of settings.
     Synapsedb,
     /// A function, or something temporary.
     Flags(Flags),
 }
 
-/// What a name tells. It begins at the front of `name` and goes on as far as it is one.
+/// Classifies the identifier at the start of `name`.
 #[inline]
 pub(super) fn function(name: &[u8]) -> Option<Function> {
     let [first, second, ..] = name else { return None };
     match (first | 0x20, second | 0x20) {
-        // So begin all names of PostgreSQL's own that do; others, as pgbench's, are many.
+        // All relevant built-in names have these prefixes. Other names, such as pgbench's, are common.
         (b'p', b'g') if name.get(2) == Some(&b'_') => {}
         (b's', b'e' | b'y') | (b'l', b'o') => {}
         (b'n', b'e') | (b't', b'x') | (b'd', b'b') => {}
@@ -339,7 +339,7 @@ pub(super) fn function(name: &[u8]) -> Option<Function> {
     NAMES.iter().find(|(known, _)| matches(name, known)).map(|(_, function)| *function)
 }
 
-/// Whether a name is this one, or begins so when it ends with a `*`.
+/// Whether a name equals this pattern, or starts with it if the pattern ends with `*`.
 fn matches(name: &[u8], known: &str) -> bool {
     match known.strip_suffix('*') {
         Some(start) => {
@@ -355,7 +355,7 @@ const WRITES: Function = Function::Flags(Flags::WRITES);
 const HOLDS_AND_WRITES: Function = Function::Flags(Flags::MAY_HOLD.with(Flags::WRITES));
 const RELEASES_AND_WRITES: Function = Function::Flags(Flags::MAY_RELEASE.with(Flags::WRITES));
 
-/// Names that tell something, most of them PostgreSQL's functions.
+/// The names that affect classification, mostly built-in functions.
 const NAMES: [(&str, Function); 44] = [
     ("set_config", Function::Sets),
     ("pg_settings", Function::Settings),
@@ -409,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_keyword_is_found_and_nothing_else() {
+    fn lookup_finds_all_keywords_and_no_other_words() {
         for (name, keyword) in KEYWORDS {
             assert!((2..=LENGTH_MAX).contains(&name.len()), "{name}");
             assert_eq!(of(name.as_bytes()), Some(keyword));
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_found_at_once() {
+    fn lookup_needs_fewer_than_two_probes_on_average() {
         let probes = |index: usize| {
             let word = word(index).as_bytes();
             let mut at = place(ends(word), word.len());
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_is_found() {
+    fn lookup_finds_all_listed_function_names() {
         for (name, function_of_it) in NAMES {
             let found = function(name.trim_end_matches('*').as_bytes());
             assert_eq!(found, Some(function_of_it), "{name}");

@@ -3,14 +3,14 @@
 //! The tokens of invalid SQL are unspecified. The input is treated as ASCII or UTF-8: in encodings whose second byte
 //! can be a backslash (SJIS, BIG5, GBK, …), an `E'…'` string might end at a different position than on the server.
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A keyword or a name without quotes.
     Word,
     /// A name in double quotes.
     Quoted,
-    /// A name as `U&"…"`, which may mean another than is written.
+    /// A name of the form `U&"…"`, which can contain Unicode escapes.
     Escaped,
     /// A string of any kind without escapes: `'…'`, `$tag$…$tag$`, `N'…'`, `B'…'`, `X'…'`.
     String,
@@ -18,11 +18,11 @@ pub(super) enum Kind {
     EscapedString,
     /// A number or a parameter (`$1`).
     Number,
-    /// One character of anything else.
+    /// Any other single character.
     Symbol(u8),
 }
 
-/// A piece of a text: `start..end`, in bytes.
+/// A token: the byte range `start..end` of the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Token {
     pub(super) kind: Kind,
@@ -44,7 +44,7 @@ pub(super) fn identifier(kind: Kind, piece: &str) -> Option<String> {
     }
 }
 
-/// Goes through a text. Comments are skipped.
+/// Iterates over the tokens of a text, skipping comments.
 #[derive(Clone)]
 pub(super) struct Lexer<'a> {
     text: &'a [u8],
@@ -97,7 +97,7 @@ impl<'a> Lexer<'a> {
         self.text.get(at).copied().unwrap_or(0)
     }
 
-    /// Moves on over bytes of these classes.
+    /// Skips bytes of these classes.
     fn skip(&mut self, belongs: impl Fn(u8) -> bool) {
         while self.text.get(self.at).is_some_and(|byte| belongs(CLASSES[usize::from(*byte)])) {
             self.at += 1;
@@ -130,7 +130,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Goes behind the closing quote; a doubled one does not close. `at` is behind the opening one.
+    /// Moves past the closing quote; a doubled quote does not close. `at` is just after the opening quote.
     fn quoted(&mut self, at: usize, quote: u8) {
         self.at = at;
         while let Some(length) = self.rest().iter().position(|byte| *byte == quote) {
@@ -160,7 +160,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// A string of bits, in which a doubled quote closes and begins another.
+    /// A bit string, in which a doubled quote ends the string and starts another.
     fn bits(&mut self, at: usize) -> Kind {
         self.at = at;
         while let Some(length) = self.rest().iter().position(|byte| *byte == b'\'') {
@@ -192,7 +192,7 @@ impl<'a> Lexer<'a> {
         Kind::EscapedString
     }
 
-    /// Where a string goes on whose quote has been closed: behind the opening quote on a later line.
+    /// Where a closed string continues: just after the opening quote on a later line.
     fn continued(&self) -> Option<usize> {
         let mut ahead = Lexer { at: self.at, ..self.clone() };
         let mut has_line_end = false;
@@ -211,13 +211,13 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Goes to the end of the line.
+    /// Moves to the end of the line.
     fn line_comment(&mut self) {
         let length = self.rest().iter().position(|byte| matches!(byte, b'\n' | b'\r'));
         self.at += length.unwrap_or(self.rest().len());
     }
 
-    /// Goes behind the end of a comment, which may hold others.
+    /// Moves past the end of a comment, which can be nested.
     fn block_comment(&mut self) {
         let mut depth = 0_usize;
         while self.at < self.text.len() {
@@ -247,14 +247,14 @@ impl<'a> Lexer<'a> {
         Kind::Number
     }
 
-    /// Moves on over the digits, also of other bases, and an exponent without a sign.
+    /// Skips digits, including those of other bases, and an unsigned exponent.
     fn number_part(&mut self) {
         let belongs = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
         let length = self.rest().iter().position(|byte| !belongs(byte));
         self.at += length.unwrap_or(self.rest().len());
     }
 
-    /// A parameter, a string in dollars, or the dollar alone.
+    /// A parameter, a dollar-quoted string, or a lone dollar sign.
     fn dollar(&mut self, start: usize) -> Kind {
         self.at = start + 1;
         if CLASSES[usize::from(self.byte(self.at))] == DIGIT {
@@ -334,7 +334,7 @@ mod tests {
     use pg_query::protobuf::Token as Theirs;
     use proptest::prelude::*;
 
-    /// Names and strings, as PostgreSQL's scanner cuts them; `None` for what it refuses.
+    /// The names and strings that PostgreSQL's scanner finds; `None` if it rejects the text.
     fn scanned(text: &str) -> Option<Vec<(Kind, &str)>> {
         let tokens = pg_query::scan(text).ok()?.tokens.into_iter();
         let named = tokens.filter_map(|token| {
@@ -355,7 +355,7 @@ mod tests {
         Some(named.collect())
     }
 
-    /// The same by ours; `N'…'` is a keyword and a string for PostgreSQL.
+    /// The same from this lexer. PostgreSQL scans `N'…'` as a keyword and a string.
     fn ours(text: &str) -> Vec<(Kind, &str)> {
         let tokens = Lexer::new(text.as_bytes());
         let named = tokens.filter(|token| !matches!(token.kind, Kind::Number | Kind::Symbol(_)));
@@ -372,7 +372,7 @@ mod tests {
         pieces
     }
 
-    /// Everything by which tokens begin, end or go on.
+    /// The fragments that can start, end or continue a token.
     const PIECES: [&str; 45] = [
         "'", "''", "\"", "\"\"", "\\", "E'", "e'", "U&'", "u&\"", "N'", "x'", "B'", "$$", "$a$",
         "$b$", "$", "$1", "--", "/*", "*/", "/", "*", "-", "\n", " ", "\r", "a", "select", "ä",
@@ -383,7 +383,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 10_000, ..ProptestConfig::default() })]
         #[test]
-        fn cuts_as_postgresql(pieces in prop::collection::vec(0..PIECES.len(), 0..24)) {
+        fn tokens_match_the_postgresql_scanner(pieces in prop::collection::vec(0..PIECES.len(), 0..24)) {
             let text: String = pieces.into_iter().map(|index| PIECES[index]).collect();
             if let Some(theirs) = scanned(&text) {
                 prop_assert_eq!(ours(&text), theirs, "{}", text);
@@ -391,7 +391,7 @@ mod tests {
         }
 
         #[test]
-        fn goes_through_anything(bytes: Vec<u8>, text in "['\"$/*ub&eU\\\\ \n-]{0,30}") {
+        fn arbitrary_input_yields_ordered_nonempty_tokens(bytes: Vec<u8>, text in "['\"$/*ub&eU\\\\ \n-]{0,30}") {
             for text in [&bytes[..], text.as_bytes()] {
                 let mut at = 0;
                 for token in Lexer::new(text) {
@@ -403,9 +403,9 @@ mod tests {
         }
     }
 
-    /// The generated texts are accepted often enough to say something, and these are.
+    /// Generated inputs are valid only part of the time; these examples always are.
     #[test]
-    fn known_texts() {
+    fn fixed_examples_match_the_postgresql_scanner() {
         for text in [
             "SELECT 'it''s', E'it\\'s', U&'d\\0061t\\+000061', $$a'b$$, $t$ $$ $u$ $t$, a$$b, \"x\"\"y\"",
             "SELECT 'a' -- one\n 'b', E'a\\\\'\n'\\'b', 'c' 'd'",
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn sees_backslashes() {
+    fn backslashes_are_detected_only_in_standard_strings() {
         let has_backslash = |text: &str| {
             let mut lexer = Lexer::new(text.as_bytes());
             lexer.by_ref().for_each(drop);

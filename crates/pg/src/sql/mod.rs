@@ -54,7 +54,7 @@ use pg_query::protobuf::{
 /// The longest text that is parsed, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1 << 20;
 
-/// The longest text that is split into its statements, in bytes: such as a migration that a client sends as one.
+/// The longest query string that is split into statements, in bytes. A client can send a whole migration as one.
 pub const SPLIT_BYTES_MAX: usize = 64 << 20;
 
 /// One statement of a text.
@@ -64,35 +64,36 @@ pub struct Statement {
     pub text: String,
     /// The command tag that PostgreSQL reports (`TG_TAG` of an event trigger): `CREATE TABLE`, `SELECT INTO`, ….
     pub tag: &'static str,
-    /// Whether it makes or changes an object that only its session sees (`CREATE TEMP …`, `pg_temp.x`).
+    /// Whether it creates or alters a temporary object (`CREATE TEMP …`, `pg_temp.x`).
     pub temporary: bool,
-    /// Whether it is about what all databases of a server share, such as a role: event triggers do not fire for it.
+    /// Whether it affects a shared object, such as a role. Event triggers do not fire for shared objects.
     pub shared: bool,
 }
 
-/// Text that is no SQL, or that cannot be rewritten. Nothing was changed.
+/// Invalid SQL, or a statement that cannot be rewritten. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SqlError {
     /// PostgreSQL's parser refuses it.
     #[error("could not parse SQL: {0}")]
     Syntax(String),
-    /// It is longer than what is read.
+    /// It exceeds the length limit.
     #[error("SQL of {bytes} bytes exceeds the limit ({max})")]
     TooLong {
         /// Its length.
         bytes: usize,
-        /// The longest that is.
+        /// The limit.
         max: usize,
     },
     /// Its expressions nest too deep to be rewritten.
     #[error("SQL is nested too deeply to be rewritten: {0}")]
     TooDeep(String),
-    /// It is not of the kind that the rewriting is for.
+    /// The rewrite does not apply to this kind of statement.
     #[error("not a statement that {0}")]
     OtherKind(&'static str),
 }
 
-/// Splits a text into its statements; comments alone are none. Dollar quotes and `BEGIN ATOMIC` bodies stay whole.
+/// Splits a query string into statements. A lone comment is not a statement, and dollar-quoted strings and
+/// `BEGIN ATOMIC` bodies are not split.
 ///
 /// Errors when PostgreSQL's parser refuses any part of it.
 pub fn split(sql: &str) -> Result<Vec<Statement>, SqlError> {
@@ -107,17 +108,17 @@ pub fn split_accepted(sql: &str) -> Result<Vec<Statement>, SqlError> {
     split(sql).or_else(|_| within(SPLIT_BYTES_MAX, sql, split_by_tokens))
 }
 
-/// Rewrites `CREATE TABLE … AS`, `SELECT … INTO` and `CREATE MATERIALIZED VIEW` so that they make the same relation
-/// without rows (`WITH NO DATA`); the rows come by replication.
+/// Rewrites `CREATE TABLE … AS`, `SELECT … INTO` and `CREATE MATERIALIZED VIEW` to create the same relation without
+/// rows (`WITH NO DATA`); the rows arrive through replication.
 ///
-/// Errors on any other statement, on several, and on `CREATE TABLE … AS EXECUTE`, whose prepared statement exists in
-/// one session only.
+/// Fails on any other statement, on multiple statements, and on `CREATE TABLE … AS EXECUTE`, whose prepared statement
+/// exists in one session only.
 pub fn without_data(sql: &str) -> Result<String, SqlError> {
     guarded(sql, without_data_here)
 }
 
-/// Takes `CONCURRENTLY` out of `CREATE INDEX`, `DROP INDEX`, `REINDEX` and `ALTER TABLE … DETACH PARTITION`, so that
-/// they run inside a transaction. Anything else, also text that cannot be parsed, comes back as it is.
+/// Removes `CONCURRENTLY` from `CREATE INDEX`, `DROP INDEX`, `REINDEX` and `ALTER TABLE … DETACH PARTITION`, so that
+/// they can run in a transaction. Anything else, including invalid SQL, is returned unchanged.
 pub fn without_concurrently(sql: &str) -> String {
     match guarded(sql, without_concurrently_here) {
         Ok(Some(rewritten)) => rewritten,
@@ -125,7 +126,7 @@ pub fn without_concurrently(sql: &str) -> String {
     }
 }
 
-/// Keeps a text within the limit, and a panic of the parser's bindings from spreading.
+/// Enforces the length limit, and contains a panic of the parser's bindings.
 fn guarded<T>(sql: &str, work: fn(&str) -> Result<T, SqlError>) -> Result<T, SqlError> {
     within(TEXT_BYTES_MAX, sql, work)
 }
@@ -138,7 +139,7 @@ fn within<T>(max: usize, sql: &str, work: fn(&str) -> Result<T, SqlError>) -> Re
         .unwrap_or_else(|_| Err(SqlError::Syntax("the parser failed".to_owned())))
 }
 
-/// A parse tree, or `None` for one that is too deep or too large to be handed over.
+/// A parse tree, or `None` if it is too deep or too large to be serialized.
 fn parse(sql: &str) -> Result<Option<ParseResult>, SqlError> {
     in_any_version(sql, parse_verbatim)
 }
@@ -158,7 +159,7 @@ fn parse_verbatim(sql: &str) -> Result<Option<ParseResult>, SqlError> {
     match pg_query::parse(sql, 0) {
         Ok(parsed) => Ok(Some(parsed.protobuf)),
         Err(pg_query::Error::Decode(_)) => Ok(None),
-        // The parser has a limit of its own, below which the tree can be too deep already.
+        // The parser has its own depth limit, but a tree below that limit can already be too deep.
         Err(pg_query::Error::Parse(text)) if text.contains("stack depth limit") => Ok(None),
         Err(error) => Err(syntax(error)),
     }
@@ -219,7 +220,7 @@ fn statement_of(text: String, node: Option<&NodeEnum>) -> Statement {
     Statement { text, tag, temporary, shared: node.is_some_and(event_trigger::is_shared) }
 }
 
-/// One statement of a text that has no parse tree: its neighbours may have trees, it may have none.
+/// One statement of a query string that has no parse tree. Each statement may or may not have a tree of its own.
 fn split_deep(text: &str) -> Result<Statement, SqlError> {
     let text = text.trim();
     match parse(text).ok().flatten() {
@@ -270,7 +271,7 @@ fn without_data_here(sql: &str) -> Result<String, SqlError> {
     deparse(&parsed)
 }
 
-/// Takes the INTO out of a SELECT; in a UNION it stands in the leftmost branch.
+/// Removes the INTO clause of a SELECT; in a UNION it is in the leftmost branch.
 fn take_into(select: &mut SelectStmt) -> Option<Box<IntoClause>> {
     match &mut select.larg {
         Some(left) => take_into(left),
@@ -298,7 +299,7 @@ fn without_concurrently_here(sql: &str) -> Result<Option<String>, SqlError> {
     if changed { deparse(&parsed).map(Some) } else { Ok(None) }
 }
 
-/// Makes a concurrent statement a plain one; whether it was one.
+/// Removes CONCURRENTLY from a statement, and returns whether it was present.
 fn make_plain(node: &mut NodeEnum) -> bool {
     match node {
         NodeEnum::IndexStmt(index) => std::mem::take(&mut index.concurrent),
@@ -327,7 +328,7 @@ fn detach_plainly(alter: &mut AlterTableStmt) -> bool {
     changed
 }
 
-/// Lets a DROP pass over what is not there. Anything else comes back as it is.
+/// Adds IF EXISTS to a DROP. Any other statement is returned unchanged.
 pub fn dropping_what_exists(sql: &str) -> String {
     let parsed = guarded(sql, parse).ok().flatten();
     let Some(mut parsed) = parsed.filter(|parsed| parsed.stmts.len() == 1) else {
@@ -342,8 +343,8 @@ pub fn dropping_what_exists(sql: &str) -> String {
     }
 }
 
-/// Takes objects out of a GRANT or REVOKE by their names without a schema, since only their session sees them; `None`
-/// if it names nothing else.
+/// Removes session-local objects, given by their unqualified names, from a GRANT or REVOKE. Returns `None` if no object
+/// remains.
 ///
 /// # Errors
 /// The statement cannot be parsed.

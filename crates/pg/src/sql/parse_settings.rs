@@ -6,7 +6,7 @@
 
 use super::lexer::{Kind, Lexer, is_any};
 
-/// The settings, as `pg_settings` spells them, that decide what literals mean.
+/// The settings, by their `pg_settings` names, that affect the interpretation of literals.
 const LITERALS: [&str; 11] = [
     "DateStyle",
     "IntervalStyle",
@@ -20,30 +20,29 @@ const LITERALS: [&str; 11] = [
     "transform_null_equals",
     "xmloption",
 ];
-/// The settings that decide what names mean.
+/// The settings that affect name resolution.
 const NAMES: [&str; 3] = ["role", "search_path", "session_authorization"];
 
-/// What a text that sets something may change of the meaning of others.
+/// How a statement that changes settings can affect the parsing of other statements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     /// Nothing.
     Nothing,
-    /// What names mean.
+    /// Name resolution.
     Names,
-    /// What literals mean.
+    /// The interpretation of literals.
     Literals,
 }
 
-/// Whether a setting, as `pg_settings` spells it, decides what a text means.
+/// Whether a setting, given by its `pg_settings` name, affects parsing.
 pub fn is_decisive(setting: &str) -> bool {
     LITERALS.contains(&setting) || NAMES.contains(&setting)
 }
 
-/// What the SET, RESET or `set_config` of a text may change. To take another word for the name of a setting does no
-/// harm.
+/// What a SET, RESET or `set_config` in a query string may change. Mistaking another word for a setting is harmless.
 pub fn change(text: &[u8]) -> Change {
     let of = |piece: &[u8]| {
-        // Other words for them: SET TIME ZONE, SET NAMES, SET XML OPTION, RESET ALL and DISCARD ALL.
+        // Alternative syntax: SET TIME ZONE, SET NAMES, SET XML OPTION, RESET ALL and DISCARD ALL.
         if is_any(piece, &LITERALS) || is_any(piece, &["zone", "names", "xml", "all"]) {
             Change::Literals
         } else if is_any(piece, &NAMES) || is_any(piece, &["schema", "authorization"]) {
@@ -59,7 +58,7 @@ pub fn change(text: &[u8]) -> Change {
             Kind::Quoted | Kind::String => {
                 of(piece.get(1..piece.len().max(2) - 1).unwrap_or(piece))
             }
-            // It may say anything.
+            // It could name any setting.
             Kind::Escaped | Kind::EscapedString => Change::Literals,
             Kind::Number | Kind::Symbol(_) => Change::Nothing,
         }
@@ -74,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_known_by_all_their_names() {
+    fn settings_that_affect_parsing_are_recognized_in_every_syntax() {
         for (text, expected) in [
             ("SET work_mem = '1MB'", Change::Nothing),
             ("SET LOCAL lock_timeout = 0", Change::Nothing),
@@ -100,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(text in "[a-z'\"$ E\\\\]{0,20}") {
+        fn arbitrary_input_does_not_panic(text in "[a-z'\"$ E\\\\]{0,20}") {
             change(text.as_bytes());
         }
     }

@@ -13,11 +13,11 @@ use super::keyword::{self, Keyword};
 use super::lexer::{Kind, Lexer, Token};
 use super::traits::{Flags, Traits, contains};
 
-/// A text with more words and symbols is not given to the parser: what goes through its tree goes down level by level,
-/// and not everywhere with an eye on the stack. Values and commas make no level.
+/// A query with more words and symbols is not parsed, because tree traversal is recursive and does not check the stack
+/// depth everywhere. Values and commas add no depth.
 const PARSED_TOKENS_MAX: usize = 10_000;
 
-/// Functions of PostgreSQL that are volatile and yet only read; sorted.
+/// The built-in functions that are volatile but read-only; sorted.
 const HARMLESS: [&str; 17] = [
     "clock_timestamp",
     "gen_random_uuid",
@@ -38,7 +38,7 @@ const HARMLESS: [&str; 17] = [
     "uuidv7",
 ];
 
-/// What a text does, as far as it can be told.
+/// The classification of a query string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It only reads.
@@ -47,12 +47,12 @@ pub enum Verdict {
     Write(Reason),
 }
 
-/// Why a text is not taken for a read.
+/// Why a query string is not classified as a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// By its words it writes, locks rows, or is of its session (settings, transactions, what is kept).
+    /// Its keywords show that it writes, locks rows, or uses session state (settings, transactions, retained objects).
     Words,
-    /// It calls or names what writes, or may: a volatile function, or a view that calls one.
+    /// It references an object that may write: a volatile function, or a view that calls one.
     Name(String),
     /// It calls a function that is not known.
     UnknownFunction(String),
@@ -65,7 +65,7 @@ pub enum Reason {
 pub struct Names {
     /// Functions that only read.
     reading: HashSet<Box<str>>,
-    /// Functions and views of which at least one of the name writes, or may.
+    /// The function and view names for which at least one object may write.
     writing: HashSet<Box<str>>,
 }
 
@@ -88,7 +88,7 @@ impl Names {
         self.reading.contains(name) || self.may_write(name)
     }
 
-    /// The first name in a text that is one of what writes, or may.
+    /// The first name in a query string that denotes an object that may write.
     pub fn writing_in(&self, text: &str) -> Option<String> {
         let mut names = Lexer::new(text.as_bytes()).filter_map(|token| name(text, token));
         names.find(|name| self.writing.contains(&**name)).map(std::borrow::Cow::into_owned)
@@ -125,7 +125,7 @@ pub fn decide(text: &str, names: &Names) -> Verdict {
     }
 }
 
-/// What the words of a text say that is no read, or is of one session or transaction.
+/// The flags that rule out a read, or that tie a query string to one session or transaction.
 const NO_READS: Flags = Flags::WRITES
     .with(Flags::MAY_SET)
     .with(Flags::MAY_HOLD)
@@ -134,8 +134,8 @@ const NO_READS: Flags = Flags::WRITES
     .with(Flags::END)
     .with(Flags::BACKSLASH);
 
-/// Whether each statement begins with the verb of a read. Those that leave a trace in their transaction do not, nor
-/// does a COPY to anywhere but the client.
+/// Whether each statement starts with a read-only verb. Statements that leave state in their transaction do not count,
+/// nor does COPY to anything but the client.
 fn all_verbs_read(text: &[u8]) -> bool {
     use Keyword::{Copy, Explain, Select, Show, Table, To, Values, With};
     let (mut is_start, mut is_copy, mut after_to) = (true, false, false);
@@ -166,7 +166,7 @@ fn all_verbs_read(text: &[u8]) -> bool {
     !is_copy
 }
 
-/// The name that a token is, as PostgreSQL folds it.
+/// The identifier that a token denotes, case-folded as in PostgreSQL.
 fn name(text: &str, token: Token) -> Option<std::borrow::Cow<'_, str>> {
     let piece = text.get(token.start..token.end)?;
     match token.kind {
@@ -199,10 +199,10 @@ fn decide_calls(text: &str, names: &Names) -> Verdict {
     Verdict::Read
 }
 
-/// The value of the hint `synapsedb.route=…` in a comment at the very front of a text.
+/// The value of the hint `synapsedb.route=…` in a leading comment.
 pub fn route_hint(text: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(text).ok().or_else(|| {
-        // A text in another encoding begins with ASCII as well.
+        // The hint is ASCII in other encodings too.
         let end = text.iter().position(|byte| !byte.is_ascii())?;
         std::str::from_utf8(&text[..end]).ok()
     })?;
@@ -212,9 +212,8 @@ pub fn route_hint(text: &[u8]) -> Option<&str> {
     is_hint.then(|| value.trim_ascii_start())
 }
 
-/// Whether a text may leave the read-only transaction in which a server runs it, or sees that it is in one: it speaks
-/// of the settings that make it so, or of READ WRITE. Of a setting that is set without being named
-/// ([`Flags::SETS_UNNAMED`]) nothing is said.
+/// Whether a query string may leave or detect the read-only transaction in which it runs: it mentions the read-only
+/// settings or READ WRITE. Settings with computed names ([`Flags::SETS_UNNAMED`]) are not covered.
 pub fn touches_read_only(text: &[u8]) -> bool {
     const SETTING: &[u8] = b"transaction_read_only";
     let mut after_read = false;

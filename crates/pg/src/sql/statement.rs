@@ -2,10 +2,10 @@
 
 use super::lexer::{Kind, Lexer, Token, identifier};
 
-/// The longest name that PostgreSQL keeps, in bytes; what is longer is cut (`NAMEDATALEN - 1`).
+/// PostgreSQL truncates longer names to this many bytes (`NAMEDATALEN - 1`).
 const NAME_BYTES_MAX: usize = 63;
 
-/// A setting that belongs to the session with whoever stands in between, not to the server.
+/// A setting that belongs to the proxy's session rather than to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnSetting {
     /// `synapsedb.consistency`
@@ -23,7 +23,7 @@ pub enum OwnSetting {
 }
 
 impl OwnSetting {
-    /// All of them, by their names without the class.
+    /// All settings, by their names without the prefix.
     pub const ALL: [(&str, Self); 6] = [
         ("consistency", Self::Consistency),
         ("token", Self::Token),
@@ -33,7 +33,7 @@ impl OwnSetting {
         ("commit_scope", Self::CommitScope),
     ];
 
-    /// Its name with its class.
+    /// Its name, including the prefix.
     pub fn name(self) -> &'static str {
         match self {
             Self::Consistency => "synapsedb.consistency",
@@ -55,22 +55,22 @@ pub enum OwnStatement {
     Set(OwnSetting, String),
     /// `RESET synapsedb.x`, or `SET … TO DEFAULT`
     Reset(OwnSetting),
-    /// One that a server would take and that would have no effect; what to tell the client.
+    /// A statement that a server would accept but that would have no effect, with the message for the client.
     Refused(OwnSetting, &'static str),
 }
 
-/// What a transaction block asks to be allowed.
+/// The access mode that a transaction block requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// READ ONLY.
     ReadOnly,
     /// READ WRITE.
     ReadWrite,
-    /// Nothing is said: as `default_transaction_read_only` has it.
+    /// Unspecified: `default_transaction_read_only` applies.
     Default,
 }
 
-/// Reads a text that is one BEGIN or START TRANSACTION.
+/// Parses a query string that is a single BEGIN or START TRANSACTION.
 pub fn begin(text: &[u8]) -> Option<Access> {
     let mut reader = Reader::new(text);
     let begins = match reader.word("begin") {
@@ -106,7 +106,7 @@ pub fn begin(text: &[u8]) -> Option<Access> {
     begins.then_some(access)
 }
 
-/// Reads a text that is one statement about a setting of our own. Other settings of the class are the server's.
+/// Parses a single statement on one of the proxy's settings. Other settings with the same prefix belong to the server.
 pub fn own(text: &[u8]) -> Option<OwnStatement> {
     let mut reader = Reader::new(text);
     if reader.word("show") {
@@ -178,7 +178,7 @@ pub fn database_command(text: &[u8]) -> Option<DatabaseCommand> {
     Some(DatabaseCommand { names, exclusive })
 }
 
-/// Reads a text that is one DROP DATABASE; the database's name.
+/// Parses a single DROP DATABASE, and returns the database name.
 pub fn drop_database(text: &[u8]) -> Option<String> {
     let mut reader = Reader::new(text);
     if !(reader.word("drop") && reader.word("database")) {
@@ -206,7 +206,7 @@ enum Value {
     Other,
 }
 
-/// Reads a text word by word; what does not match stays unread.
+/// Reads a query string token by token. A token that does not match is not consumed.
 #[derive(Clone)]
 pub(super) struct Reader<'a> {
     text: &'a [u8],
@@ -222,7 +222,7 @@ impl<'a> Reader<'a> {
         &self.text[token.start..token.end]
     }
 
-    /// Takes the next token when it is wanted.
+    /// Consumes the next token if it matches.
     fn take(&mut self, is_wanted: impl FnOnce(Kind, &'a [u8]) -> bool) -> bool {
         let mut ahead = self.tokens.clone();
         let is_next = ahead.next().is_some_and(|token| is_wanted(token.kind, self.piece(token)));
@@ -249,7 +249,7 @@ impl<'a> Reader<'a> {
         self.tokens.clone().next().is_none_or(|token| token.kind == Kind::Symbol(b';'))
     }
 
-    /// Takes a name, as PostgreSQL folds and cuts it.
+    /// Consumes an identifier, folded and truncated as in PostgreSQL.
     pub(super) fn name(&mut self) -> Option<String> {
         let mut ahead = self.tokens.clone();
         let token = ahead.next()?;
@@ -269,7 +269,7 @@ impl<'a> Reader<'a> {
         let piece = std::str::from_utf8(self.piece(token)).ok()?;
         let text = match piece.strip_prefix('\'') {
             Some(rest) => {
-                // One that goes on on a later line is not read.
+                // A string that continues on a later line is not supported.
                 let halves = rest.strip_suffix('\'')?.replace("''", "\0");
                 if halves.contains('\'') {
                     return None;
@@ -324,7 +324,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn own_statements() {
+    fn statements_on_router_settings_are_recognized() {
         use OwnSetting::{Consistency, LastRoute, Route, Token};
         let set = |setting, value: &str| Some(OwnStatement::Set(setting, value.to_owned()));
         for (text, expected) in [
@@ -342,7 +342,7 @@ mod tests {
             ("SET synapsedb.route TO \"Node\"", set(Route, "Node")),
             ("SET synapsedb.route TO DEFAULT", Some(OwnStatement::Reset(Route))),
             ("RESET synapsedb.consistency", Some(OwnStatement::Reset(Consistency))),
-            // The server's, somebody else's, or several.
+            // Server settings, settings with another prefix, or multiple statements.
             ("SET synapsedb.durability = 'quorum'", None),
             ("SHOW synapsedb.applied", None),
             ("SHOW token", None),
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn begins() {
+    fn begin_statements_report_their_access_mode() {
         use Access::{Default, ReadOnly, ReadWrite};
         for (text, expected) in [
             ("BEGIN", Some(Default)),
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn drops() {
+    fn drop_database_reports_the_database_name() {
         for (text, expected) in [
             ("DROP DATABASE a", Some("a")),
             ("drop database if exists \"B c\" with (force);", Some("B c")),
@@ -420,7 +420,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(
+        fn arbitrary_input_does_not_panic(
             bytes: Vec<u8>, text in "(SET|BEGIN|set_config|DROP DATABASE|DEALLOCATE|SHOW)[ a.'\"$(;=ä]{0,30}",
         ) {
             for text in [&bytes[..], text.as_bytes()] {

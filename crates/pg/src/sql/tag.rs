@@ -3,7 +3,7 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{DiscardMode, ObjectType, TransactionStmtKind, VariableSetKind};
 
-/// PostgreSQL's tag for what it does not know either.
+/// PostgreSQL's tag for an unrecognized statement.
 pub(super) const UNKNOWN: &str = "???";
 
 /// The tag of a statement.

@@ -179,6 +179,54 @@ pub fn locked(statement: &[u8]) -> Vec<Target> {
     targets
 }
 
+/// An INSERT whose `DO UPDATE … WHERE` can leave a conflicting row locked but unchanged.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ConditionalUpsert {
+    /// The table's name without its schema.
+    pub table: String,
+    /// The plain columns of the conflict target.
+    pub arbiter: Vec<String>,
+    /// The column list.
+    pub columns: Vec<Option<String>>,
+    /// The constants of VALUES; empty if the rows come from a query.
+    pub rows: Vec<Vec<Option<Value>>>,
+}
+
+/// The conditional upserts of a statement, also those in WITH.
+pub fn conditional_upserts(statement: &[u8]) -> Vec<ConditionalUpsert> {
+    let tokens = Tokens::of(statement);
+    let is_insert = |at: &usize| tokens.is(*at, &["insert"]) && tokens.is(at + 1, &["into"]);
+    (0..tokens.len()).filter(is_insert).filter_map(|at| conditional_upsert(&tokens, at)).collect()
+}
+
+fn conditional_upsert(tokens: &Tokens<'_>, insert: usize) -> Option<ConditionalUpsert> {
+    let (table, after) = relation(tokens, insert + 2)?;
+    let end = tokens.top_level(after).find(|at| tokens.is(*at, &[")"])).unwrap_or(tokens.len());
+    let find = |start, first, second| {
+        outside(tokens, start..end)
+            .find(|at| tokens.is(*at, &[first]) && tokens.is(at + 1, &[second]))
+    };
+    let conflict = find(after, "on", "conflict")?;
+    outside(tokens, find(conflict, "do", "update")?..end).find(|at| tokens.is(*at, &["where"]))?;
+    let items = |open| if tokens.is(open, &["("]) { list(tokens, open) } else { Vec::new() };
+    let name = |item: Range<usize>| tokens.name(item.start).filter(|_| item.len() == 1);
+    let mut at = if tokens.is(after, &["as"]) { after + 2 } else { after };
+    let columns = items(at);
+    at = columns.last().map_or(at, |last| last.end + 1);
+    let (mut rows, mut separator) = (Vec::new(), "values");
+    while tokens.is(at, &[std::mem::replace(&mut separator, ",")]) {
+        let row = items(at + 1);
+        at = row.last().map_or(end, |last| last.end + 1);
+        rows.push(row.into_iter().map(|item| value(tokens, item)).collect());
+    }
+    Some(ConditionalUpsert {
+        table,
+        arbiter: items(conflict + 2).into_iter().filter_map(name).collect(),
+        columns: columns.into_iter().map(name).collect(),
+        rows: if at == conflict { rows } else { Vec::new() },
+    })
+}
+
 /// The value that a statement gives to `synapsedb.shard_key`.
 pub fn shard_key(statement: &[u8]) -> Option<Vec<u8>> {
     let tokens = Tokens::of(statement);
@@ -330,6 +378,31 @@ fn value(tokens: &Tokens<'_>, Range { start, mut end }: Range<usize>) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conditional_upserts_are_found_with_their_arbiters_and_rows() {
+        let summary = |sql: &str| {
+            let upserts = conditional_upserts(sql.as_bytes()).into_iter();
+            Vec::from_iter(upserts.map(|it| (it.table, it.arbiter.join(","), it.rows.len())))
+        };
+        let action = "do update set v = 1 where t.v <> 1";
+        for (insert, arbiter, rows) in [
+            (
+                "insert into s.t as t (k, v) values (1, 2), ($1, f(3)) on conflict (k, lower(v))",
+                "k",
+                2,
+            ),
+            ("insert into t values (1) on conflict on constraint c", "", 1),
+            ("insert into t (k) select 1 on conflict (k, v) where v > 0", "k,v", 0),
+            ("insert into t values (1) union all select 2 on conflict (k)", "k", 0),
+        ] {
+            let expected = [("t".to_owned(), arbiter.to_owned(), rows)];
+            assert_eq!(summary(&format!("{insert} {action}")), expected, "{insert}");
+            assert_eq!(summary(&format!("with x as ({insert} {action}) select 1")), expected);
+            let sql = format!("with x as ({insert} do update set v = 1) select where true");
+            assert_eq!(summary(&sql), []);
+        }
+    }
 
     #[test]
     fn confined_statements_name_only_rows_of_their_key() {

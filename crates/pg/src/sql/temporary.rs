@@ -6,8 +6,8 @@ use pg_query::protobuf::{Node, RangeVar};
 use super::tokens::is_temporary_schema;
 use super::{into_clause, string};
 
-/// Whether the statement makes, changes or drops a temporary object, as far as its text tells: `TEMP` or the schema
-/// `pg_temp`. (A temporary table named without its schema in `ALTER TABLE` is known to its session only.)
+/// Whether the statement creates, alters or drops a temporary object, judging by `TEMP` or the schema `pg_temp`. (Only
+/// its session can recognize an unqualified temporary table in `ALTER TABLE`.)
 pub(super) fn is(node: &NodeEnum) -> bool {
     let relation = |relation: &Option<RangeVar>| relation.as_ref().is_some_and(is_relation);
     match node {

@@ -15,7 +15,7 @@ fn deep(levels: usize) -> String {
 }
 
 #[test]
-fn splits_where_statements_end() {
+fn query_strings_are_split_at_statement_boundaries() {
     let sql = "-- first; not a statement\nCREATE TABLE \"a;b\" (t text DEFAULT 'x;y'); ;
         /* ; /* nested ; */ */ CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $body$
           BEGIN PERFORM 1; PERFORM 'ä'; END; $body$;
@@ -31,7 +31,7 @@ fn splits_where_statements_end() {
     assert!(statements[0].text.ends_with("DEFAULT 'x;y')"));
     assert!(statements[1].text.ends_with("$body$"));
     assert!(statements[2].text.ends_with("SELECT i; END"));
-    // Each part is a statement by itself.
+    // Each part is a complete statement.
     for statement in &statements {
         assert_eq!(split(&statement.text).unwrap(), std::slice::from_ref(statement));
     }
@@ -40,7 +40,7 @@ fn splits_where_statements_end() {
 }
 
 #[test]
-fn refuses_what_postgresql_refuses() {
+fn invalid_and_oversized_query_strings_are_rejected() {
     assert!(
         matches!(split("CREATE TABEL x"), Err(SqlError::Syntax(text)) if text.contains("TABEL"))
     );
@@ -52,7 +52,7 @@ fn refuses_what_postgresql_refuses() {
 }
 
 #[test]
-fn tags_of_postgresql() {
+fn command_tags_match_postgresql() {
     for (sql, tag) in [
         ("CREATE TABLE t AS SELECT 1", "CREATE TABLE AS"),
         ("SELECT 1 INTO t", "SELECT INTO"),
@@ -110,7 +110,7 @@ fn tags_of_postgresql() {
 }
 
 #[test]
-fn temporary_objects() {
+fn statements_on_temporary_objects_are_detected() {
     for (sql, temporary) in [
         ("CREATE TEMP TABLE t (a int)", true),
         ("CREATE TABLE pg_temp.t (a int)", true),
@@ -134,7 +134,7 @@ fn temporary_objects() {
 }
 
 #[test]
-fn tables_without_their_rows() {
+fn create_table_as_is_rewritten_to_with_no_data() {
     for (sql, rewritten) in [
         ("CREATE TABLE t AS SELECT 1 AS a", "CREATE TABLE t AS SELECT 1 AS a WITH NO DATA"),
         (
@@ -155,7 +155,7 @@ fn tables_without_their_rows() {
         ),
     ] {
         for sql in [sql, rewritten] {
-            // The deparser is generous with blanks.
+            // The deparser emits extra spaces.
             let text = without_data(sql).unwrap().replace("  ", " ");
             assert_eq!(text, rewritten, "{sql}");
         }
@@ -172,7 +172,7 @@ fn tables_without_their_rows() {
 }
 
 #[test]
-fn plain_instead_of_concurrent() {
+fn concurrently_is_removed_from_index_and_detach_statements() {
     for (sql, rewritten) in [
         (
             "CREATE INDEX CONCURRENTLY i ON t (lower(a)) WHERE b > 0",
@@ -194,7 +194,7 @@ fn plain_instead_of_concurrent() {
 }
 
 #[test]
-fn what_nests_too_deep_is_told_by_its_words() {
+fn deeply_nested_statements_fall_back_to_lexical_analysis() {
     let deep = deep(400);
     for (sql, tag, temporary) in [
         (format!("CREATE OR REPLACE VIEW v AS SELECT {deep} FROM t"), "CREATE VIEW", false),
@@ -220,9 +220,9 @@ fn what_nests_too_deep_is_told_by_its_words() {
     assert_eq!(without_concurrently(&format!("CREATE {index}")), format!("CREATE {plain}"));
 }
 
-/// What PostgreSQL would refuse by its stack limit must not end our process.
+/// Input that exceeds PostgreSQL's stack limit must not crash this process.
 #[test]
-fn no_depth_overflows_the_stack() {
+fn deep_nesting_does_not_overflow_the_stack() {
     let small = std::thread::Builder::new().stack_size(512 * 1024);
     let work = || {
         for levels in [1500, 20_000, 250_000] {
@@ -238,7 +238,7 @@ fn no_depth_overflows_the_stack() {
 
 proptest! {
     #[test]
-    fn nothing_panics(sql in ".{0,60}") {
+    fn arbitrary_input_does_not_panic(sql in ".{0,60}") {
         let _ = split(&sql);
         let _ = without_data(&sql);
         without_concurrently(&sql);
@@ -246,7 +246,7 @@ proptest! {
     }
 
     #[test]
-    fn words_never_panic(
+    fn arbitrary_keyword_sequences_do_not_panic(
         parts in prop::collection::vec(
             prop::sample::select(vec![
                 "CREATE", "TEMP", "TABLE", "INDEX", "CONCURRENTLY", "AS", "SELECT", "INTO", "(", ")", ";", "WITH",
@@ -263,7 +263,7 @@ proptest! {
 }
 
 #[test]
-fn a_drop_passes_over_what_is_not_there() {
+fn drop_is_rewritten_to_drop_if_exists() {
     for (sql, told) in [
         ("drop table a, b.c cascade", "DROP TABLE IF EXISTS a, b.c CASCADE"),
         (
@@ -285,7 +285,7 @@ fn a_drop_passes_over_what_is_not_there() {
 }
 
 #[test]
-fn every_drop_passes_over_what_is_not_there() {
+fn if_exists_is_added_for_every_object_type() {
     for what in [
         "aggregate a.s(integer), b(*)",
         "collation a.c, d",

@@ -11,10 +11,10 @@ use std::ops::{BitOr, BitOrAssign};
 use super::keyword::{self, Function, Keyword};
 use super::lexer::{Kind, Lexer, Token, is_any};
 
-/// What the words of a text tell.
+/// The lexical traits of a query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traits {
-    /// What its statements may do, all together.
+    /// The combined flags of its statements.
     pub flags: Flags,
 }
 
@@ -23,16 +23,16 @@ pub struct Traits {
 pub struct Flags(u32);
 
 impl Flags {
-    /// It may change a setting beyond its transaction: SET (not SET LOCAL, TRANSACTION or CONSTRAINTS), RESET,
-    /// DISCARD, `set_config` (unless its third argument is `true`), UPDATE of `pg_settings`, DO, CALL, and ALTER of
-    /// a role, a database or the system, whose defaults are of new sessions.
+    /// It may change a setting beyond its transaction: SET (not SET LOCAL, TRANSACTION or CONSTRAINTS), RESET, DISCARD,
+    /// `set_config` (unless its third argument is `true`), UPDATE of `pg_settings`, DO, CALL, and ALTER of a role, a
+    /// database or the system, which sets defaults for new sessions.
     pub const MAY_SET: Self = Self(1);
     /// With [`MAY_SET`](Self::MAY_SET): the text does not name the setting.
     pub const SETS_UNNAMED: Self = Self(1 << 1);
-    /// It may leave something in the session: temporary tables, LISTEN, PREPARE, DECLARE … WITH HOLD, advisory locks,
-    /// LOAD, DO, CALL, `setseed`, and what else PostgreSQL's functions and extensions keep there.
+    /// It may create session state: temporary tables, LISTEN, PREPARE, DECLARE … WITH HOLD, advisory locks, LOAD, DO,
+    /// CALL, `setseed`, and other state of built-in functions and extensions.
     pub const MAY_HOLD: Self = Self(1 << 2);
-    /// It may take away what the session holds: UNLISTEN, CLOSE, DEALLOCATE, DISCARD, DROP, the end of advisory locks.
+    /// It may release session state: UNLISTEN, CLOSE, DEALLOCATE, DISCARD, DROP, unlocking advisory locks.
     pub const MAY_RELEASE: Self = Self(1 << 3);
     /// It begins a transaction: BEGIN, START TRANSACTION, or AND CHAIN.
     pub const BEGIN: Self = Self(1 << 4);
@@ -40,27 +40,27 @@ impl Flags {
     pub const END: Self = Self(1 << 5);
     /// It may write, lock rows, or needs a node that takes writes.
     pub const WRITES: Self = Self(1 << 6);
-    /// It calls a function, or what looks like one, that is not known to only read: it may write all the same.
+    /// It appears to call a function that is not known to be read-only, and so may write.
     pub const CALLS: Self = Self(1 << 11);
-    /// It holds more than one statement. The statements of a body BEGIN ATOMIC … END count.
+    /// It contains more than one statement, including the statements of a BEGIN ATOMIC … END body.
     pub const SEVERAL: Self = Self(1 << 7);
-    /// It drops a database, in which no session may be.
+    /// It drops a database, which must have no sessions.
     pub const OTHER_DATABASE_DROP: Self = Self(1 << 8);
-    /// It shows, sets or resets a setting of the class `synapsedb`.
+    /// It shows, sets or resets a setting with the prefix `synapsedb`.
     pub const OWN: Self = Self(1 << 9);
     /// It commits a transaction block: COMMIT or END, not that of a prepared transaction.
     pub const COMMITS: Self = Self(1 << 12);
-    /// It has a statement other than SELECT, INSERT, UPDATE, DELETE, MERGE, VALUES and TABLE, which may commit by
-    /// itself or do what no transaction holds together.
+    /// It has a statement other than SELECT, INSERT, UPDATE, DELETE, MERGE, VALUES and TABLE, which may commit
+    /// internally or have nontransactional effects.
     pub const UTILITY: Self = Self(1 << 13);
-    /// A string without escapes holds a backslash: with `standard_conforming_strings = off` the text may be another,
-    /// and nothing else that is said here holds.
+    /// A standard string contains a backslash. With `standard_conforming_strings = off` the text may be scanned
+    /// differently, and the other flags are then unreliable.
     pub const BACKSLASH: Self = Self(1 << 10);
-    /// It says or asks something about notifications: LISTEN, UNLISTEN, NOTIFY, DISCARD, DO, CALL,
-    /// `pg_notify`, `pg_listening_channels`. What other functions do is not known.
+    /// It uses notifications: LISTEN, UNLISTEN, NOTIFY, DISCARD, DO, CALL, `pg_notify`, `pg_listening_channels`. The
+    /// effects of other functions are unknown.
     pub const CHANNELS: Self = Self(1 << 14);
-    /// It may change which functions and views there are, or what they do: CREATE, ALTER or DROP of one, of a schema,
-    /// an extension or an operator, or a DO whose body speaks of one.
+    /// It may change functions or views: CREATE, ALTER or DROP of a function, view, schema, extension or operator, or a
+    /// DO whose body mentions one.
     pub const DEFINES: Self = Self(1 << 15);
 
     /// It may create a table from a query or contain DDL in a string: CREATE, SELECT INTO or DO.
@@ -97,22 +97,22 @@ impl Flags {
     ];
     const NONE: Self = Self(0);
 
-    /// Whether any of these is in it.
+    /// Whether any of these flags is set.
     pub const fn has(self, any: Self) -> bool {
         self.0 & any.0 != 0
     }
 
-    /// Whether nothing is in it.
+    /// Whether no flag is set.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// These and the others.
+    /// The union of both sets.
     pub const fn with(self, others: Self) -> Self {
         Self(self.0 | others.0)
     }
 
-    /// Takes these out.
+    /// Clears these flags.
     pub fn remove(&mut self, flags: Self) {
         self.0 &= !flags.0;
     }
@@ -139,12 +139,12 @@ impl fmt::Debug for Flags {
     }
 }
 
-/// What can hide another name, or hides what is called.
+/// The flags for a construct that can hide a name or a call.
 const HIDDEN: Flags =
     Flags::MAY_SET.with(Flags::SETS_UNNAMED).with(Flags::MAY_HOLD).with(Flags::WRITES);
 
 impl Traits {
-    /// The traits of a text of any number of statements, without the NUL byte behind it.
+    /// The traits of a query string with any number of statements, without its terminating NUL byte.
     pub fn of(text: &[u8]) -> Self {
         let mut lexer = Lexer::new(text);
         let (mut scan, mut statements) = (Scan::default(), 0_u32);
@@ -171,7 +171,7 @@ impl Traits {
     }
 }
 
-/// What is known of the current statement.
+/// The scanner state for the current statement.
 #[derive(Default)]
 struct Scan {
     flags: Flags,
@@ -179,13 +179,13 @@ struct Scan {
     verb: Option<Keyword>,
     /// How many tokens it has so far, without the parentheses in front of the verb.
     tokens: u32,
-    /// The word before, when it is known.
+    /// The previous word, if it is a known keyword.
     previous: Option<Keyword>,
     /// How many parentheses and brackets are open.
     depth: u32,
-    /// Whether the token before is a name that would be called by a parenthesis.
+    /// Whether the previous token is a name that a parenthesis would turn into a call.
     is_callable: bool,
-    /// Whether the token before is a point.
+    /// Whether the previous token is a dot.
     is_qualified: bool,
     /// The previous token was a closing parenthesis.
     follows_parenthesis: bool,
@@ -194,13 +194,13 @@ struct Scan {
     has_settings_view: bool,
 }
 
-/// Where in a call of `set_config` the text is.
+/// The position within a call of `set_config`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Call {
-    /// In none.
+    /// Outside any call.
     #[default]
     Outside,
-    /// Behind the name.
+    /// After the function name.
     Named,
     /// Between the parentheses, the outer of which is at this depth.
     Inside {
@@ -208,13 +208,13 @@ enum Call {
         argument: u32,
         /// How many tokens the argument has so far.
         tokens: u32,
-        /// Whether the first is the one that makes it local, or, of the first argument, names a setting.
+        /// Whether the argument's first token makes the call local or, in the first argument, names a setting.
         is_plain: bool,
     },
 }
 
 impl Scan {
-    /// Ends the statement; its flags.
+    /// Ends the statement and returns its flags.
     fn finish(&mut self, statement: &[u8]) -> Flags {
         let Self { mut flags, verb, call, updates, has_settings_view, .. } = std::mem::take(self);
         if matches!(call, Call::Inside { .. }) || updates && has_settings_view {
@@ -281,13 +281,13 @@ impl Scan {
             }
             b'[' => self.depth += 1,
             b')' | b']' => self.depth = self.depth.saturating_sub(1),
-            // A setting whose class is called like a clause of SET.
+            // A setting whose prefix has the same name as a clause of SET.
             b'.' | b'=' if self.is_set_clause() => self.flags |= Flags::MAY_SET,
             _ => {}
         }
     }
 
-    /// Whether what is before is the LOCAL, TRANSACTION or CONSTRAINTS of a SET.
+    /// Whether the previous token is the LOCAL, TRANSACTION or CONSTRAINTS of a SET.
     fn is_set_clause(&self) -> bool {
         use Keyword::{Constraints, Local, Set, Transaction};
         self.verb == Some(Set)
@@ -328,7 +328,7 @@ impl Scan {
         }
     }
 
-    /// Takes the verb.
+    /// Processes the verb.
     fn begin(&mut self, word: Keyword) {
         self.verb = Some(word);
         self.tokens = 0;
@@ -341,7 +341,7 @@ impl Scan {
         }
     }
 
-    /// Takes a keyword behind the verb.
+    /// Processes a keyword after the verb.
     fn go_on(&mut self, verb: Keyword, word: Keyword) {
         use Keyword as K;
         match word {
@@ -392,18 +392,18 @@ impl Scan {
         }
     }
 
-    /// Whether a TEMP here makes a temporary object: behind CREATE or INTO and what may follow them.
+    /// Whether TEMP here creates a temporary object: after CREATE or INTO and their modifiers.
     fn makes_temporary(&self) -> bool {
         use Keyword as K;
         matches!(self.previous, Some(K::Create | K::Into | K::Local | K::Global | K::Replace))
     }
 
-    /// Takes a name.
+    /// Processes a name.
     fn name(&mut self, piece: &[u8]) {
         match keyword::function(piece) {
             None => {}
             Some(Function::Sets) if self.call == Call::Outside => self.call = Call::Named,
-            // One in another's arguments: it is not looked into.
+            // A call nested in the arguments of another is not analyzed.
             Some(Function::Sets) => self.flags |= Flags::MAY_SET | Flags::SETS_UNNAMED,
             Some(Function::Flags(flags)) => self.flags |= flags,
             Some(Function::Settings) => self.has_settings_view = true,
@@ -450,7 +450,7 @@ impl Scan {
                     }
                 }
             }
-            // What is deeper makes an argument more than a word.
+            // A nested token means that the argument is more than a single word.
             (Call::Inside { depth, argument, .. }, _) => {
                 self.call = Call::Inside { depth, argument, tokens: 9, is_plain: false };
             }

@@ -2,15 +2,15 @@
 
 use super::traits::{Flags, Traits};
 
-/// How many texts are remembered.
+/// The number of cached query strings.
 const TEXTS_MAX: usize = 64;
 /// Longer texts are not found by their prefixes.
 const REMEMBERED_BYTES_MAX: usize = 1024;
-/// Of the longer texts up to this size, only the latest is remembered.
+/// Of the longer query strings up to this size, only the latest is cached.
 const LATEST_BYTES_MAX: usize = 64 * 1024;
-/// By so many bytes of its beginning a text is found again.
+/// The length of the prefix by which a query string is looked up.
 const HEAD_BYTES: usize = 32;
-/// Lengths that differ by less than this are most often the same.
+/// Lengths that differ by less than this usually hash alike.
 const LENGTH_STEP: u64 = 16;
 
 /// Caches the traits of query strings by their prefixes, using at most about 256 KiB.
@@ -23,7 +23,7 @@ pub struct TraitsCache {
 
 impl Default for TraitsCache {
     fn default() -> Self {
-        // What an empty text does, which is nothing.
+        // An empty query string has no flags.
         Self {
             known: vec![(Vec::new(), Flags::default()); TEXTS_MAX],
             latest_long: Default::default(),
@@ -32,7 +32,7 @@ impl Default for TraitsCache {
 }
 
 impl TraitsCache {
-    /// The same as [`Traits::of`], sooner for a text that is like an earlier one but for its numbers.
+    /// Like [`Traits::of`], but faster for a query string that differs from an earlier one only in its numbers.
     pub fn traits(&mut self, text: &[u8]) -> Flags {
         if (REMEMBERED_BYTES_MAX + 1..=LATEST_BYTES_MAX).contains(&text.len()) {
             let (latest, flags) = &mut self.latest_long;
@@ -46,7 +46,7 @@ impl TraitsCache {
         if !alike(same, text) {
             *flags = Traits::of(text).flags;
             same.clear();
-            // Of a long one nothing is left that could be like another.
+            // Nothing is kept of a long query string, so it cannot match another.
             if text.len() > REMEMBERED_BYTES_MAX {
                 return std::mem::take(flags);
             }
@@ -56,8 +56,8 @@ impl TraitsCache {
     }
 }
 
-/// Where a text is remembered. By its length, too: the texts of a program that writes them itself begin alike. Other
-/// numbers in it seldom make another length of it.
+/// The cache slot of a query string. It also depends on the length, because generated queries have common prefixes.
+/// Different numbers rarely change the rounded length.
 fn place(text: &[u8]) -> usize {
     let length = text.len() as u64 / LENGTH_STEP;
     let head = &text[..text.len().min(HEAD_BYTES)];
@@ -68,8 +68,8 @@ fn place(text: &[u8]) -> usize {
     chunks.iter().fold(length, mix) as usize % TEXTS_MAX
 }
 
-/// Whether two texts differ in nothing but the digits of plain numbers, also within strings: then they have the same
-/// words, in the same places.
+/// Whether two query strings differ only in the digits of plain numbers, including within strings. They then have the
+/// same words in the same order.
 fn alike(mut one: &[u8], mut other: &[u8]) -> bool {
     loop {
         let same = common(one, other);
@@ -80,7 +80,7 @@ fn alike(mut one: &[u8], mut other: &[u8]) -> bool {
         let begin = same - one[..same].iter().rev().take_while(is_digit).count();
         let [in_one, in_other] =
             [one, other].map(|text| text[begin..].iter().take_while(is_digit).count());
-        // Not at the start either: a number was left behind there, or nothing shows what is before it.
+        // Nor at the start, which either follows a number or has no preceding byte to check.
         let is_plain = begin > 0 && may_precede(one[begin - 1]);
         if !is_plain || in_one == 0 || in_other == 0 {
             return false;
@@ -89,7 +89,7 @@ fn alike(mut one: &[u8], mut other: &[u8]) -> bool {
     }
 }
 
-/// Whether digits behind this byte are no part of a name, of a parameter or of the mark of a string.
+/// Whether digits after this byte are not part of a name, a parameter or a dollar-quote tag.
 fn may_precede(byte: u8) -> bool {
     matches!(
         byte,
@@ -97,7 +97,7 @@ fn may_precede(byte: u8) -> bool {
     )
 }
 
-/// How many bytes two texts have in common at their beginnings.
+/// The length of the common prefix of two strings.
 fn common(one: &[u8], other: &[u8]) -> usize {
     let (of_one, _) = one.as_chunks::<8>();
     let (of_other, _) = other.as_chunks::<8>();
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_numbers_are_the_same_text() {
+    fn queries_that_differ_only_in_numbers_are_equivalent() {
         for (one, other) in [
             ("select a from t where id = 7", "select a from t where id = 81234"),
             ("update t set a = a + -12 where b=3", "update t set a = a + -4 where b=35"),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_only_begin_alike_do_not_push_each_other_out() {
+    fn queries_with_a_common_prefix_use_different_cache_slots() {
         let columns = |number| r#", "app_order"."total""#.repeat(number);
         let text =
             |number| format!(r#"SELECT "app_order"."id"{} FROM "app_order""#, columns(number));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn cache_size_is_bounded() {
         let mut texts = TraitsCache::default();
         let long = format!("listen {}", "x".repeat(REMEMBERED_BYTES_MAX));
         for _ in 0..2 {
@@ -168,7 +168,7 @@ mod tests {
         assert!(bytes <= TEXTS_MAX * REMEMBERED_BYTES_MAX && texts.known.len() == TEXTS_MAX);
     }
 
-    /// A piece of a text, of everything that may matter to a number beside it.
+    /// Any fragment that can affect how an adjacent number is scanned.
     fn piece() -> impl Strategy<Value = String> {
         let pieces = r#" ~'~"~$~$$~$a$~-~--~/*~*/~;~.~(~)~,~=~_~e~E'~U&'~U&"~b'~x~\~set ~set local ~select ~set_config~
 ~listen ~pg_temp~t~true~into temp ~commit and chain~synapsedb."#;
@@ -181,7 +181,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(20_000))]
         #[test]
-        fn what_is_alike_has_the_same_traits(
+        fn equivalent_queries_have_the_same_traits(
             pieces in proptest::collection::vec((piece(), "[0-9]{1,9}"), 1..14),
         ) {
             let is_number = |piece: &str| piece.bytes().all(|byte| byte.is_ascii_digit());

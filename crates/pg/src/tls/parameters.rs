@@ -95,7 +95,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn both_forms_yield_the_same_parameters() {
+    fn url_and_keyword_forms_yield_the_same_parameters() {
         let expected = Tls { mode: SslMode::VerifyCa, root_file: Some("/my ca.crt".into()) };
         for text in [
             "postgresql://me:a?sslmode=b@db/app?sslmode=verify-ca&connect_timeout=3&sslrootcert=/my%20ca.crt",

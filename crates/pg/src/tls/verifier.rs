@@ -88,7 +88,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Whether a common name is that of a host. A star stands for its first label.
+/// Whether a common name matches a host. A wildcard matches the first label.
 fn is_name_of(common: &str, host: &str) -> bool {
     let rest = common.strip_prefix("*.").zip(host.split_once('.'));
     common.eq_ignore_ascii_case(host)
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_stands_for_one_label() {
+    fn a_wildcard_matches_exactly_one_label() {
         for (common, host, same) in [
             ("DB.example", "db.Example", true),
             ("*.db.example", "one.db.example", true),

@@ -29,7 +29,7 @@ pub fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'
     (parsed.version() == X509Version::V1).then_some(parsed)
 }
 
-/// Whether whoever shows a certificate has its key: what it has signed in a handshake of TLS 1.2 or 1.3.
+/// Verifies TLS 1.2 and 1.3 handshake signatures, which prove that the peer has the certificate's key.
 #[derive(Debug)]
 pub struct Signatures(pub(super) WebPkiSupportedAlgorithms);
 
@@ -82,7 +82,7 @@ impl Signatures {
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.0)
     }
 
-    /// Whether one of the authorities has signed the certificate, and it is valid now.
+    /// Whether one of the CAs has signed the certificate, and it is currently valid.
     pub(super) fn is_of(
         &self,
         roots: &RootCertStore,
@@ -100,7 +100,7 @@ impl Signatures {
         }
         let issuer = contents(old.issuer().as_raw()).ok_or(CertificateError::BadEncoding)?;
         let signed_by = signature_algorithm(certificate).ok_or(CertificateError::BadEncoding)?;
-        // What an authority may sign only in part cannot be told from version 1.
+        // The name constraints of a CA cannot be checked for a version 1 certificate.
         let named = roots
             .roots
             .iter()
@@ -129,7 +129,7 @@ impl Signatures {
     }
 }
 
-/// A public key as a certificate has it.
+/// The public key of a certificate.
 struct PublicKey<'a> {
     algorithm: &'a [u8],
     bits: &'a [u8],
@@ -140,21 +140,21 @@ impl<'a> PublicKey<'a> {
         Self::of(contents(der)?)
     }
 
-    /// Without the header around both.
+    /// Parses the algorithm and the key, without their enclosing header.
     fn of(both: &'a [u8]) -> Option<Self> {
         let (rest, algorithm) = Any::from_der(both).ok()?;
-        // The first byte of a bit string says how many bits of the last one do not count.
+        // The first byte of a bit string is the number of unused bits in the last byte.
         let (_, bits) = Any::from_der(rest).ok()?;
         Some(Self { algorithm: algorithm.data, bits: bits.data.strip_prefix(&[0])? })
     }
 }
 
-/// What stands behind the header of a value.
+/// The contents of a DER value, without its header.
 pub(super) fn contents(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, value)| value.data)
 }
 
-/// How a certificate was signed: it stands between what was signed and the signature.
+/// The signature algorithm of a certificate, which lies between the signed part and the signature.
 fn signature_algorithm<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
     let (behind, _) = Any::from_der(contents(certificate)?).ok()?;
     contents(behind)

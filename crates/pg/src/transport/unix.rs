@@ -30,24 +30,24 @@ pub(crate) fn split(stream: UnixStream) -> io::Result<(UnixReader, UnixWriter)> 
 pub(crate) struct UnixReader(Registration);
 
 enum Registration {
-    /// The runtime is told of what arrives.
+    /// The socket is registered with the runtime.
     Watched(UnixStream),
-    /// It is not, until the next read.
+    /// The socket is deregistered until the next read.
     Resting(Blockable),
-    /// Between the two, or after a failure of the change.
+    /// Between the two states, or after a failed transition.
     Lost,
 }
 
 impl UnixReader {
-    /// Reads what is there into the free room of `buffer`; zero at the end. Cancel safe.
+    /// Reads available data into the spare capacity of `buffer`; returns zero at EOF. Cancel safe.
     pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> io::Result<usize> {
         self.watch()?.read_buf(buffer).await
     }
 
-    /// Until the next read nobody is woken by what arrives.
+    /// Suspends wakeups for incoming data until the next read.
     ///
     /// # Errors
-    /// The system does not let go of the socket; then it is closed.
+    /// The socket cannot be deregistered, and is closed.
     pub(super) fn rest(&mut self) -> io::Result<()> {
         self.0 = match std::mem::replace(&mut self.0, Registration::Lost) {
             Registration::Watched(stream) => Registration::Resting(stream.into_std()?),
@@ -72,11 +72,11 @@ impl UnixReader {
     }
 }
 
-/// The writing half. The server sees the end when it is dropped.
+/// The writing half. The server sees EOF when it is dropped.
 pub(crate) struct UnixWriter(AsyncFd<Blockable>);
 
 impl UnixWriter {
-    /// Writes and removes a prefix of `buffer`; zero when the connection takes no more. Cancel safe.
+    /// Writes and removes a prefix of `buffer`; returns zero if the connection accepts no more. Cancel safe.
     pub(super) async fn write(&mut self, buffer: &mut impl Buf) -> io::Result<usize> {
         let bytes = buffer.chunk();
         let write = |socket: &Blockable| (&*socket).write(bytes);
@@ -85,7 +85,7 @@ impl UnixWriter {
         Ok(written)
     }
 
-    /// Tells the server that nothing more comes.
+    /// Shuts down the write direction.
     pub(super) fn shutdown(&self) -> io::Result<()> {
         self.0.get_ref().shutdown(Shutdown::Write)
     }
@@ -93,7 +93,7 @@ impl UnixWriter {
 
 impl Drop for UnixWriter {
     fn drop(&mut self) {
-        // The reading half may live on: closing this descriptor alone would tell the server nothing.
+        // The reading half may still be open, so closing this descriptor alone would not signal EOF.
         let _ = self.shutdown();
     }
 }
@@ -107,7 +107,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     #[tokio::test]
-    async fn what_arrives_while_the_reader_rests_is_read_after_it() {
+    async fn data_that_arrives_while_the_reader_is_paused_is_not_lost() {
         let (here, mut there) = UnixStream::pair().unwrap();
         let (mut reader, mut writer) = split(here).unwrap();
         let mut buffer = BytesMut::with_capacity(64);

@@ -45,7 +45,7 @@ pub const COPY_DONE: u8 = b'c';
 /// The server speaks an older minor version of the protocol.
 pub const NEGOTIATE_PROTOCOL_VERSION: u8 = b'v';
 
-/// What a server reports in an ErrorResponse or NoticeResponse. `Display` is one line, unless the message has more.
+/// The fields of an ErrorResponse or NoticeResponse. `Display` is one line, unless the message has several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerError {
     /// `ERROR`, `FATAL`, `PANIC`, or a notice's level, never translated.
@@ -58,26 +58,26 @@ pub struct ServerError {
     pub detail: Option<String>,
     /// HINT.
     pub hint: Option<String>,
-    /// The place in the statement, in characters from 1.
+    /// The position in the statement, in characters from 1.
     pub position: Option<u32>,
-    /// CONTEXT: where in functions it happened.
+    /// CONTEXT: the call stack of functions.
     pub context: Option<String>,
-    /// The schema of the object it is about.
+    /// The schema of the associated object.
     pub schema: Option<String>,
-    /// The table it is about.
+    /// The associated table.
     pub table: Option<String>,
-    /// The column it is about.
+    /// The associated column.
     pub column: Option<String>,
-    /// The data type it is about.
+    /// The associated data type.
     pub data_type: Option<String>,
-    /// The constraint it is about.
+    /// The associated constraint.
     pub constraint: Option<String>,
     /// The function in the server's source code that reported it.
     pub routine: Option<String>,
 }
 
 impl ServerError {
-    /// Reads the body of an ErrorResponse or NoticeResponse. Never fails: what is missing or cut off stays empty.
+    /// Parses the body of an ErrorResponse or NoticeResponse. Never fails: missing or truncated fields stay empty.
     pub fn parse(body: &[u8]) -> Self {
         let mut error = Self::default();
         let mut rest = body;
@@ -106,7 +106,7 @@ impl ServerError {
         error
     }
 
-    /// Whether the session has ended with it.
+    /// Whether the error terminated the session.
     pub fn is_fatal(&self) -> bool {
         matches!(self.severity.as_str(), "FATAL" | "PANIC")
     }
@@ -247,7 +247,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn errors_have_their_parts() {
+    fn error_response_fields_are_parsed() {
         let body = b"SFEHLER\0VERROR\0C23505\0Mduplicate\0DKey\0Hhint\0P7\0ttab\0nkey\0\0";
         let error = ServerError::parse(body);
         assert_eq!(error.to_string(), "ERROR 23505: duplicate (detail: Key) (hint: hint)");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn command_tags() {
+    fn row_counts_are_parsed_from_command_tags() {
         assert_eq!(command_rows(b"UPDATE 3\0"), Some(3));
         assert_eq!(command_rows(b"INSERT 0 12\0"), Some(12));
         for tag in [&b"BEGIN\0"[..], b"CREATE TABLE\0", b"", b" ", b"UPDATE 99999999999999999999\0"]
@@ -267,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(body: Vec<u8>) {
+        fn arbitrary_messages_do_not_panic(body: Vec<u8>) {
             ServerError::parse(&body);
             command_rows(&body);
             let _ = parameter_status(&body);

@@ -115,17 +115,17 @@ pub fn execute(buffer: &mut BytesMut) {
     buffer.put_slice(b"E\0\0\0\x09\0\0\0\0\0");
 }
 
-/// Ends a pipeline: the server closes the implicit transaction and answers ReadyForQuery.
+/// Ends a pipeline: the server closes the implicit transaction and responds with ReadyForQuery.
 pub fn sync(buffer: &mut BytesMut) {
     buffer.put_slice(b"S\0\0\0\x04");
 }
 
-/// Asks the server to send what it has, without ending the pipeline.
+/// Asks the server to flush its output, without ending the pipeline.
 pub fn flush(buffer: &mut BytesMut) {
     buffer.put_slice(b"H\0\0\0\x04");
 }
 
-/// Says goodbye.
+/// Appends a Terminate message.
 pub fn terminate(buffer: &mut BytesMut) {
     buffer.put_slice(b"X\0\0\0\x04");
 }
@@ -172,7 +172,7 @@ pub fn startup<'a>(
     Ok(())
 }
 
-/// Asks for the end of another session's statement, on a connection of its own.
+/// A request to cancel another session's statement, which is sent on a separate connection.
 pub fn cancel_request(buffer: &mut BytesMut, pid: u32, key: &[u8]) {
     buffer.put_u32(12 + key.len() as u32);
     buffer.put_u32(super::startup::CANCEL_CODE);
@@ -198,7 +198,7 @@ mod tests {
     proptest! {
         /// The same bytes as the library that `tokio-postgres` uses.
         #[test]
-        fn as_postgres_protocol_builds_them(
+        fn messages_match_the_postgres_protocol_crate(
             name in "[a-z]{0,9}", sql in "[^\0]{0,60}", types: Vec<u32>,
             params: Vec<Option<Vec<u8>>>,
         ) {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_message_leaves_nothing() {
+    fn an_encoding_error_leaves_the_buffer_unchanged() {
         let mut buffer = BytesMut::from("before");
         assert!(query(&mut buffer, "a\0b").is_err());
         assert!(bind(&mut buffer, "a\0b", std::iter::empty()).is_err());

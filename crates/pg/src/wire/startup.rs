@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::{finish, put_string};
 use crate::error::Result;
 
-/// Protocol version 3.0 as a start-up packet has it.
+/// Protocol version 3.0 as encoded in a startup packet.
 pub const PROTOCOL_3_0: u32 = 3 << 16;
 /// The code of a cancel request, in place of a version.
 pub const CANCEL_CODE: u32 = 1234 << 16 | 5678;
@@ -18,21 +18,21 @@ pub const PACKET_BYTES_MAX: usize = 10_000;
 /// The longest cancel key of protocol 3.2, in bytes.
 pub const CANCEL_KEY_BYTES_MAX: usize = 256;
 
-/// What a client may say first.
+/// The first packet of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirstPacket {
-    /// It asks for TLS; the answer is one byte, `S` or `N`.
+    /// A request for TLS; the response is one byte, `S` or `N`.
     Ssl,
-    /// It asks for GSSAPI encryption; the answer is one byte, `G` or `N`.
+    /// A request for GSSAPI encryption; the response is one byte, `G` or `N`.
     Gss,
-    /// It asks for the end of the statement of another session.
+    /// A request to cancel the statement of another session.
     Cancel {
-        /// The process id it was told.
+        /// The process ID from BackendKeyData.
         pid: u32,
-        /// The secret it was told.
+        /// The secret key from BackendKeyData.
         key: Bytes,
     },
-    /// It asks for a session.
+    /// A request for a session.
     Startup {
         /// The protocol's major version; anything but 3 cannot be served.
         major: u16,
@@ -45,21 +45,21 @@ pub enum FirstPacket {
     },
 }
 
-/// A first packet that is none. Nothing of it has been consumed; the connection is to be closed.
+/// An invalid first packet. Nothing has been consumed, and the connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartupError {
     /// The length is outside what the server allows: most likely another protocol.
     #[error("invalid length of startup packet: {length} bytes (expected 8 to {max})", max = PACKET_BYTES_MAX)]
     Length {
-        /// What the first four bytes say.
+        /// The value of the first four bytes.
         length: u32,
     },
     /// The protocol's major version is not 3.
     #[error("protocol version {major}.{minor} is not supported, only 3.x")]
     Version {
-        /// Asked for.
+        /// The requested major version.
         major: u16,
-        /// Asked for.
+        /// The requested minor version.
         minor: u16,
     },
     /// The parameters are cut off or not UTF-8.
@@ -68,9 +68,9 @@ pub enum StartupError {
 }
 
 impl FirstPacket {
-    /// Takes the first packet from the front of `buffer` when it is there as a whole, else `None` (read on).
+    /// Takes the first packet from the front of `buffer`; `None` if it is still incomplete.
     ///
-    /// Errors when the bytes are no first packet; an attacker can make it hold at most [`PACKET_BYTES_MAX`] bytes.
+    /// Fails on an invalid packet. An attacker can make the caller buffer at most [`PACKET_BYTES_MAX`] bytes.
     pub fn take(buffer: &mut BytesMut) -> Result<Option<Self>, StartupError> {
         let Some(length) = buffer.first_chunk().map(|bytes| u32::from_be_bytes(*bytes)) else {
             return Ok(None);
@@ -249,7 +249,7 @@ pub fn negotiate_protocol_version(buffer: &mut BytesMut, minor: u16, unknown: &[
     });
 }
 
-/// A message whose texts are clean and far below the protocol's 2 GiB.
+/// Appends a message whose strings have no NUL bytes and are far below the protocol's 2 GiB limit.
 fn infallible(buffer: &mut BytesMut, tag: u8, body: impl FnOnce(&mut BytesMut)) {
     let start = buffer.len();
     buffer.put_u8(tag);
@@ -275,7 +275,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn requests() {
+    fn ssl_and_cancel_requests_are_parsed() {
         let mut buffer = BytesMut::new();
         postgres_protocol::message::frontend::ssl_request(&mut buffer);
         frontend::cancel_request(&mut buffer, 7, b"secret");
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused() {
+    fn other_protocols_and_old_versions_are_rejected() {
         let error = FirstPacket::take(&mut BytesMut::from("GET / HTTP/1.1")).unwrap_err();
         assert_eq!(error, StartupError::Length { length: 0x47455420 });
         let mut old = BytesMut::from(&b"\0\0\0\x08\0\x02\0\0"[..]);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_read_as_written() {
+    fn error_responses_round_trip() {
         let mut buffer = BytesMut::new();
         error_response(&mut buffer, "FATAL", "08004", "n\0o", Some("why"), Some("do"));
         assert_eq!(
@@ -308,16 +308,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(bytes: Vec<u8>, length in 0u32..40) {
+        fn arbitrary_packets_do_not_panic(bytes: Vec<u8>, length in 0u32..40) {
             let mut whole = BytesMut::from(&length.to_be_bytes()[..]);
             whole.put_slice(&bytes);
             let _ = FirstPacket::take(&mut whole);
             let _ = FirstPacket::take(&mut BytesMut::from(&bytes[..]));
         }
 
-        /// Nearly right packets: what is taken is what was there, however it comes, and nothing is held beyond it.
+        /// For almost valid packets, the result matches the input however it arrives, and no further bytes are
+        /// consumed.
         #[test]
-        fn broken_packets(
+        fn corrupted_packets_parse_identically_however_they_are_split(
             which in 0..4_usize,
             changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
             more: Vec<u8>,
@@ -356,7 +357,7 @@ mod tests {
                 }
                 Err(_) => prop_assert_eq!(&packet, &whole),
             }
-            // In two parts, the same comes of it, and no later than it must.
+            // Input in two parts has the same result, as soon as enough bytes are available.
             let cut = cut.index(whole.len() + 1);
             let mut parts = BytesMut::from(&whole[..cut]);
             match FirstPacket::take(&mut parts) {

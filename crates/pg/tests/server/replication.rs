@@ -22,7 +22,7 @@ struct Transaction {
     end_lsn: Lsn,
 }
 
-/// Slots belong to the whole server, so each test's has its database's name.
+/// Slots are server-wide, so each test names its slot after its database.
 async fn publish(config: &Config, client: &Client) -> String {
     client.batch_execute("CREATE PUBLICATION p FOR ALL TABLES").await.unwrap();
     let slot = format!("slot_{}", config.database);
@@ -129,7 +129,7 @@ fn change_line(change: &Change<'_>) -> String {
 }
 
 #[tokio::test]
-async fn every_kind_of_change() {
+async fn every_kind_of_change_is_decoded() {
     let server = server();
     let (config, client) = server.database().await;
     let tables = "CREATE TYPE mood AS ENUM ('sad', 'ok');
@@ -170,7 +170,7 @@ async fn every_kind_of_change() {
 }
 
 #[tokio::test]
-async fn messages_and_origins() {
+async fn logical_messages_and_origins_are_decoded() {
     let server = server();
     let (config, client) = server.database().await;
     client.batch_execute("CREATE TABLE t (id int PRIMARY KEY)").await.unwrap();
@@ -200,7 +200,7 @@ async fn messages_and_origins() {
     client.batch_execute(&forget).await.unwrap();
 }
 
-/// Starts again as soon as the server has let go of the slot.
+/// Restarts the stream as soon as the server has released the slot.
 async fn restart(config: &Config, slot: &str, from: Lsn) -> Stream {
     loop {
         match Stream::start(config, slot, from, "p", MESSAGES).await {
@@ -212,7 +212,7 @@ async fn restart(config: &Config, slot: &str, from: Lsn) -> Stream {
 }
 
 #[tokio::test]
-async fn a_restart_begins_after_what_was_confirmed() {
+async fn a_restarted_stream_resumes_after_the_confirmed_position() {
     let server = server();
     let (config, client) = server.database().await;
     client.batch_execute("CREATE TABLE t (id int PRIMARY KEY)").await.unwrap();
@@ -224,7 +224,7 @@ async fn a_restart_begins_after_what_was_confirmed() {
         client.batch_execute(&insert(id)).await.unwrap();
         ends.push(next_transaction(&mut stream).await.end_lsn);
     }
-    // Two streams of one slot: the second is refused for the moment.
+    // A second stream of the same slot is refused with a transient error.
     let error = Stream::start(&config, &slot, Lsn::ZERO, "p", MESSAGES).await.err().unwrap();
     assert_eq!((error.sqlstate(), error.is_transient()), (Some("55006"), true), "{error}");
 
@@ -235,7 +235,7 @@ async fn a_restart_begins_after_what_was_confirmed() {
         let transaction = next_transaction(&mut stream).await;
         assert_eq!(transaction.lines.last(), Some(&format!("insert ({id})")));
     }
-    // A connection that just vanishes frees the slot too; a later start than confirmed is the client's choice.
+    // An abrupt disconnect also releases the slot. The client may start after the confirmed position.
     drop(stream);
     let mut stream = restart(&config, &slot, ends[1]).await;
     assert_eq!(next_transaction(&mut stream).await.end_lsn, ends[2]);
@@ -254,7 +254,7 @@ async fn a_restart_begins_after_what_was_confirmed() {
 }
 
 #[tokio::test]
-async fn a_large_transaction_arrives_whole_and_keeps_the_order() {
+async fn a_large_transaction_arrives_complete_and_in_order() {
     let server = server();
     let (config, client) = server.database().await;
     client.batch_execute("CREATE TABLE t (id int PRIMARY KEY, b text)").await.unwrap();
@@ -278,7 +278,7 @@ async fn a_large_transaction_arrives_whole_and_keeps_the_order() {
 }
 
 #[tokio::test]
-async fn identity_and_the_end_of_a_stream() {
+async fn identify_system_works_and_a_terminated_stream_reports_a_transient_error() {
     let server = server();
     let (config, client) = server.database().await;
     let identity = replication::identify(&config).await.unwrap();
@@ -311,7 +311,7 @@ async fn identity_and_the_end_of_a_stream() {
 }
 
 #[tokio::test]
-async fn rows_in_binary_form_are_told_as_the_server_would_in_text_form() {
+async fn binary_rows_convert_to_the_text_output_of_the_server() {
     let server = server();
     let (config, client) = server.database().await;
     let tables = "CREATE TYPE mood AS ENUM ('sad', 'ok'); CREATE DOMAIN raw AS bytea;

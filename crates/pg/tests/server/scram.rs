@@ -18,7 +18,7 @@ use crate::support::{psql, server};
 
 const PASSWORD: &str = "gehöht \u{2168}";
 
-/// A certificate, its key, and what is bound of it.
+/// A certificate, its key, and its channel binding data.
 struct Tls {
     acceptor: TlsAcceptor,
     end_point: Vec<u8>,
@@ -77,7 +77,7 @@ async fn authenticate(
     Ok(keys)
 }
 
-/// Some bytes that are not the same twice.
+/// Bytes that differ on every call.
 fn random() -> [u8; 18] {
     let key = rcgen::KeyPair::generate().unwrap().serialize_der();
     std::array::from_fn(|index| key[key.len() - 18 + index])
@@ -112,7 +112,7 @@ async fn answer(stream: &mut TcpStream, body: &[u8]) {
     stream.write_all(body).await.unwrap();
 }
 
-/// Takes one client, and passes it on to the server when it knows the password.
+/// Accepts one client, and forwards it to the server if its password is correct.
 async fn stand_between(listener: &TcpListener, tls: &Tls, verifier: &Verifier, port: u16) {
     let (mut stream, _) = listener.accept().await.unwrap();
     assert_eq!(first_packet(&mut stream).await, startup::FirstPacket::Ssl);
@@ -123,7 +123,7 @@ async fn stand_between(listener: &TcpListener, tls: &Tls, verifier: &Verifier, p
     match authenticate(&mut client, verifier, &tls.end_point).await {
         Ok(keys) => {
             let mut server = log_in(port, keys).await;
-            // psql closes without TLS's farewell, which is an error here and of no matter.
+            // psql closes without a TLS close_notify, which causes a harmless error here.
             let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
         }
         Err(error) => {
@@ -137,7 +137,7 @@ async fn stand_between(listener: &TcpListener, tls: &Tls, verifier: &Verifier, p
 }
 
 #[tokio::test]
-async fn psql_logs_in_through_a_middle_without_its_password() {
+async fn psql_authenticates_through_a_proxy_that_lacks_its_password() {
     let server = server();
     let admin = client::connect(&server.config("postgres")).await.unwrap();
     let role = format!("CREATE ROLE scram LOGIN PASSWORD {}", quote::literal(PASSWORD));

@@ -12,7 +12,7 @@ use synapsedb_pg::{Config, ErrorKind, Host, client, quote, scram};
 use crate::support::{PASSWORD, server};
 
 #[tokio::test]
-async fn scram_over_tcp_and_unix_sockets() {
+async fn scram_works_over_tcp_and_unix_sockets() {
     let server = server();
     for mut config in [server.config("postgres"), server.unix_config("postgres")] {
         config.options =
@@ -34,7 +34,7 @@ async fn scram_over_tcp_and_unix_sockets() {
 }
 
 #[tokio::test]
-async fn other_methods_and_our_own_verifiers() {
+async fn other_authentication_methods_and_generated_verifiers_work() {
     let server = server();
     let admin = client::connect(&server.config("postgres")).await.unwrap();
     let verifier = scram::verifier("wörd", *b"0123456789abcdef", scram::ITERATIONS);
@@ -58,7 +58,7 @@ async fn other_methods_and_our_own_verifiers() {
 }
 
 #[tokio::test]
-async fn tls_when_asked_for_and_never_without() {
+async fn tls_is_used_and_verified_as_sslmode_specifies() {
     let server = server();
     let admin = client::connect(&server.config("postgres")).await.unwrap();
     let role = format!("CREATE ROLE tlsonly LOGIN PASSWORD {}", quote::literal(PASSWORD));
@@ -103,7 +103,7 @@ async fn tls_when_asked_for_and_never_without() {
 }
 
 #[tokio::test]
-async fn refusals_name_the_place_and_never_the_password() {
+async fn connection_errors_name_the_target_but_never_the_password() {
     let server = server();
     let good = server.config("postgres");
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
@@ -137,7 +137,7 @@ async fn refusals_name_the_place_and_never_the_password() {
 }
 
 #[tokio::test]
-async fn a_silent_server_is_given_up() {
+async fn connecting_to_an_unresponsive_server_times_out() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let config = Config { port, connect_timeout_ms: 100, ..Config::default() };
@@ -148,7 +148,7 @@ async fn a_silent_server_is_given_up() {
 }
 
 #[tokio::test]
-async fn errors_of_statements() {
+async fn statement_errors_cancellation_and_termination_are_reported() {
     let server = server();
     let (config, client) = server.database().await;
     client
@@ -178,9 +178,9 @@ async fn errors_of_statements() {
     assert!(error.is_transient(), "{error}");
 }
 
-/// Four Syncs in one write, an error in the second: it takes the rest of its own part and nothing of the others.
+/// Four Syncs in one write, with an error before the second. Only the rest of that batch is skipped.
 #[tokio::test]
-async fn a_pipeline_with_an_error_in_the_middle() {
+async fn a_pipeline_error_aborts_only_the_statements_up_to_the_next_sync() {
     let server = server();
     let (config, client) = server.database().await;
     client.batch_execute("CREATE TABLE t (id int PRIMARY KEY, b text)").await.unwrap();
@@ -217,9 +217,9 @@ async fn a_pipeline_with_an_error_in_the_middle() {
     assert_eq!(row.unwrap().get::<_, &str>(0), "1,2,4,5");
 }
 
-/// Much in both directions at once, with the sending in one task and the reading in another.
+/// Large volumes in both directions concurrently, with one task writing and another reading.
 #[tokio::test]
-async fn a_long_pipeline_of_two_tasks() {
+async fn a_long_pipeline_can_be_written_and_read_concurrently() {
     const COUNT: usize = 3000;
     let server = server();
     let (mut reader, mut writer) =
@@ -269,7 +269,7 @@ async fn a_long_pipeline_of_two_tasks() {
 }
 
 #[tokio::test]
-async fn limits_of_a_reader() {
+async fn the_reader_enforces_the_message_size_limit() {
     let server = server();
     let mut connection = Connection::connect(&server.config("postgres"), false).await.unwrap();
     connection.reader().set_message_bytes_max(1000);

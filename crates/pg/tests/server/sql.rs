@@ -69,7 +69,7 @@ async fn reported(config: &Config, texts: &[String]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn tags_and_parts_are_those_of_the_server() {
+async fn statement_boundaries_and_tags_match_the_server() {
     let server = server();
     let (config, client) = server.database().await;
     client.batch_execute("CREATE ROLE nobody").await.unwrap();
@@ -81,7 +81,7 @@ async fn tags_and_parts_are_those_of_the_server() {
     let temporary = parts.iter().filter(|part| part.temporary).map(|part| part.tag);
     assert_eq!(temporary.collect::<Vec<_>>(), ["CREATE TABLE AS", "SELECT INTO"]);
 
-    // One by one, and with their rows left out, the parts do the same in another database.
+    // Run individually and without data, the statements have the same effect in another database.
     let (config, client) = server.database().await;
     client.batch_execute(REPORT).await.unwrap();
     let texts: Vec<_> = parts
@@ -101,7 +101,7 @@ async fn tags_and_parts_are_those_of_the_server() {
 }
 
 #[tokio::test]
-async fn plain_instead_of_concurrent() {
+async fn statements_without_concurrently_run_in_a_transaction_block() {
     let server = server();
     let (_config, client) = server.database().await;
     let tables = "CREATE TABLE t (a int, b text COLLATE \"C\"); CREATE TABLE p (a int) PARTITION BY LIST (a);

@@ -29,7 +29,7 @@ pub struct Server {
     pub port: u16,
 }
 
-/// The server of the tests that run now; the last one to let go of it stops it.
+/// The server shared by the running tests. It stops when the last test releases it.
 pub fn server() -> Arc<Server> {
     let mut shared = SHARED.lock();
     shared.upgrade().unwrap_or_else(|| {
@@ -39,7 +39,7 @@ pub fn server() -> Arc<Server> {
     })
 }
 
-/// A directory with the server programs: PGBIN, or the newest installed version.
+/// The directory of the server binaries: PGBIN, or the newest installed version.
 fn bin() -> PathBuf {
     if let Ok(dir) = std::env::var("PGBIN") {
         return dir.into();
@@ -99,7 +99,7 @@ impl Server {
 
     fn launch(dir: &Path, data: &Path) -> (Child, u16) {
         let log = std::fs::File::create(dir.join("log")).unwrap();
-        // The port is free when asked for and may be taken a moment later: then another one is tried.
+        // Another process can take the free port before the server binds it; another port is then tried.
         for _ in 0..5 {
             let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let mut child = program("postgres")

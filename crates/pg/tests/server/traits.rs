@@ -17,7 +17,7 @@ const OBJECTS: &str =
     CREATE VIEW watched AS SELECT audit() AS a; CREATE VIEW above AS SELECT * FROM watched;
     CREATE VIEW still AS SELECT calm(a) AS a FROM t;";
 
-/// Statements that change settings, keep something, write, or do nothing of it. Each runs in a session of its own.
+/// Statements that change settings, create session state, write, or do none of these. Each runs in its own session.
 const STATEMENTS: [&str; 62] = [
     "SET work_mem = '2MB'",
     "SET SESSION a.b TO 'x'",
@@ -83,7 +83,7 @@ const STATEMENTS: [&str; 62] = [
     "SELECT pg_logical_emit_message(true, 'x', 'y')",
 ];
 
-/// What outlives a transaction: the settings, and what is held.
+/// The state that outlives a transaction: settings and other session state.
 async fn state(client: &Client) -> [String; 2] {
     let messages = client.simple_query(include_str!("traits.sql")).await.unwrap();
     let mut texts = messages.into_iter().filter_map(|message| match message {
@@ -108,12 +108,12 @@ async fn catalog(client: &Client) -> Catalog {
 }
 
 #[tokio::test]
-async fn words_tell_what_statements_leave_behind() {
+async fn flags_cover_all_session_state_that_statements_leave() {
     let server = server();
     let (config, admin) = server.database().await;
     admin.batch_execute(OBJECTS).await.unwrap();
     let (mut changes, mut holds) = (0, 0);
-    // The client does not take a COPY's data, which leaves nothing behind.
+    // The client cannot consume the data of a COPY, which leaves no state anyway.
     for text in STATEMENTS.iter().filter(|text| !text.starts_with("COPY")) {
         let client = client::connect(&config).await.unwrap();
         let [settings, held] = state(&client).await;
@@ -125,18 +125,18 @@ async fn words_tell_what_statements_leave_behind() {
         holds += i32::from(is_held);
         assert!(flags.has(Flags::MAY_SET) || !is_set, "{text}: {settings_after}");
         assert!(flags.has(Flags::MAY_HOLD) || !is_held, "{text}: {held_after}");
-        // Undone for the next one.
+        // Reset for the next statement.
         client
             .batch_execute("RESET SESSION AUTHORIZATION; DROP TABLE IF EXISTS y, z")
             .await
             .unwrap();
     }
-    // The list is one that can fail.
+    // The list must contain statements that can fail the test.
     assert_eq!((changes, holds), (16, 14));
 }
 
 #[tokio::test]
-async fn what_is_taken_for_a_read_is_none_that_the_server_refuses() {
+async fn statements_classified_as_reads_run_in_read_only_transactions() {
     let server = server();
     let (config, admin) = server.database().await;
     admin.batch_execute(OBJECTS).await.unwrap();
@@ -151,7 +151,7 @@ async fn what_is_taken_for_a_read_is_none_that_the_server_refuses() {
         let verdict = reads::decide(text, &names);
         assert!(!is_write || verdict != Verdict::Read, "{text}");
         let flags = Traits::of(text.as_bytes()).flags;
-        // Only a view hides what it does from the words.
+        // Only a view hides its effects from lexical analysis.
         let hides = text.contains("watched") || text.contains("above");
         assert!(!is_write || flags.has(Flags::WRITES | Flags::CALLS) || hides, "{text}");
         reads += i32::from(verdict == Verdict::Read);
@@ -178,7 +178,7 @@ async fn what_is_taken_for_a_read_is_none_that_the_server_refuses() {
 }
 
 #[tokio::test]
-async fn an_object_with_a_related_name_lends_a_statement_no_effects() {
+async fn an_object_with_a_related_name_adds_no_effects_to_a_statement() {
     let server = server();
     let (_, client) = server.database().await;
     let body = "language plpgsql as 'begin perform pg_advisory_xact_lock(1); end'";

@@ -7,11 +7,11 @@ create or replace function synapsedb.session_functions(expression text) returns 
 language plpgsql stable strict set search_path = pg_catalog, pg_temp as $functions$
 begin
     return array(
-        select called[2]::oid from regexp_matches(expression, ':(funcid|opfuncid) ([0-9]+)', 'g') called
+        select called.function from synapsedb.tree_calls(expression) called
         where not (
             select bool_and((p.oid < 16384 or (select lanname in ('c', 'internal') from pg_language where oid = p.prolang))
-                and (p.provolatile = 'i' or p.provolatile = 's' and (called[1] = 'opfuncid' or p.proname = 'now')))
-            from pg_proc p where p.oid = called[2]::oid)
+                and (p.provolatile = 'i' or p.provolatile = 's' and (called.is_operator or p.proname = 'now')))
+            from pg_proc p where p.oid = called.function)
         union all
         select 'byteaout'::regproc::oid where synapsedb.hides_dependency(expression));
 end
@@ -24,7 +24,7 @@ begin
     return query
         select g.attname, array(
             select a.attname from pg_attribute a
-            where a.attrelid = relation and a.attnum > 0 and strpos(d.adbin::text, ':varattno ' || a.attnum || ' ') > 0
+            where a.attrelid = relation and a.attnum > 0 and synapsedb.tree_uses_column(d.adbin::text, a.attnum)
             order by a.attname)
         from pg_attrdef d join pg_attribute g on (g.attrelid, g.attnum) = (d.adrelid, d.adnum)
         where d.adrelid = relation and case when g.attgenerated = 's' then synapsedb.session_functions(d.adbin::text) <> '{}' end;
@@ -196,7 +196,7 @@ begin
             select function union
             select c.oid from callers join pg_proc p on p.oid = id join pg_namespace n on n.oid = p.pronamespace
             join pg_proc c on c.oid >= 16384 and c.provolatile = 'i'
-            cross join lower(coalesce(pg_get_function_sqlbody(c.oid), c.prosrc)) source
+            cross join lower(synapsedb.routine_source(c.oid, c.prosrc)) source
             where strpos(source, lower(p.proname)) > 0
                 and (c.pronamespace = n.oid or n.nspname = 'public' or strpos(concat(source, c.proconfig), lower(n.nspname)) > 0))
             table callers);
@@ -225,7 +225,7 @@ begin
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))
         from pg_event_trigger_ddl_commands() c
         where c.schema_name !~ '^(pg_|synapsedb$)' and (
-            select provolatile = 'i' and coalesce(pg_get_function_sqlbody(oid), prosrc) ~* 'current_setting'
+            select provolatile = 'i' and synapsedb.routine_source(oid, prosrc) ~* 'current_setting'
             from pg_proc where oid = c.objid);
     else
         perform synapsedb.refresh_settings_triggers(synapsedb.tables_of_command()

@@ -19,9 +19,9 @@ const LENGTH_BYTES: usize = 4;
 pub(super) struct Staging {
     file: Option<File>,
     written: u64,
-    /// What follows the file's contents.
+    /// The bytes that follow the file's contents.
     buffer: Vec<u8>,
-    /// Where each subtransaction starts whose ID is later than all before it.
+    /// The start of each subtransaction whose ID is later than all preceding IDs.
     subtransactions: Vec<(u32, u64)>,
 }
 

@@ -73,7 +73,7 @@ pub(crate) enum SpoolResponse {
     Frames,
     /// The position has been trimmed, so the requesting node must be reseeded.
     Gone { first_available: Lsn },
-    /// This node does not have it (yet), or cannot serve it.
+    /// This node does not have the spool yet, or cannot serve it.
     Unavailable { reason: String },
 }
 
@@ -171,7 +171,7 @@ where
         }
         recent.node.metrics.stream_messages.inc_by(u64::from(!io.buffer().is_empty()));
         io.flush().await?;
-        // A peer that confirms the primary's stream by itself gets the position with the next frame.
+        // A peer that confirms the primary's stream independently gets the position with the next frame.
         let is_awaited =
             of_writer && (durability.is_none() || !TermTracker::confirms_alone(&state, peer));
         tokio::select! {

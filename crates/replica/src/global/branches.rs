@@ -77,7 +77,7 @@ struct Entry {
     /// The process ID of the apply worker that has claimed the transaction.
     worker: Option<u32>,
     refusal: Option<CommitFailure>,
-    /// Whether the coordinator, on this node, has given up without proposing a commit.
+    /// Whether the coordinator, on this node, has abandoned the transaction without proposing a commit.
     is_abandoned: bool,
     is_substitute: bool,
     created: Instant,

@@ -112,7 +112,7 @@ declare
     before_delete_or_truncate constant integer := 42;
     -- The rows of these tables, and of those without columns, do not outlive their transaction. No other transaction can delete
     -- them, and a DELETE trigger would slow down commits and apply workers.
-    transient constant name[] := '{borrowed_row, ddl, pending_vote, referenced_row, skipped_check, stream_control, told_value}';
+    transient constant name[] := '{borrowed_row, ddl, lock_request, pending_vote, referenced_row, skipped_check, stream_control, told_value}';
 begin
     -- The conflict log is only informational.
     perform synapsedb.put_internal_trigger(c.oid, 'synapsedb_internal', 'synapsedb.refuse_removal',

@@ -5,6 +5,9 @@
 use synapsedb_cluster::postgres::Script;
 
 pub const SCHEMA: Script = ("schema synapsedb", include_str!("schema.sql"));
+pub const NODE_TREES: Script = ("the matching of node trees", include_str!("node_trees.sql"));
+pub const ROUTINE_SOURCES: Script =
+    ("the sources of routines", include_str!("routine_sources.sql"));
 pub const OPERATORS: Script = ("the operators of keys", include_str!("operators.sql"));
 pub const CALLER: Script = ("the identification of callers", include_str!("caller.sql"));
 pub const GAPS: Script = ("the gaps", include_str!("gaps.sql"));

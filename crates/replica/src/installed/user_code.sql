@@ -49,16 +49,6 @@ begin
 end
 $plain$;
 
--- Whether a stored expression may do something that PostgreSQL wrongly treats as immutable: convert bytea or a floating-point
--- number to text, which depends on settings, or use a user's text search configuration, which can be altered.
-create or replace function synapsedb.hides_dependency(expression text) returns boolean language sql stable
-    return pg_catalog.strpos(expression, '{COERCEVIAIO') > 0 and exists (
-            -- A domain has the output function of its base type.
-            select from pg_catalog.regexp_matches(expression, ':(?:vartype|funcresulttype|opresulttype|typeId) ([0-9]+)', 'g') used
-                join pg_catalog.pg_type on oid = used[1]::pg_catalog.oid
-            where typoutput = any ('{pg_catalog.byteaout, pg_catalog.float4out, pg_catalog.float8out}'::pg_catalog.regproc[]))
-        or expression ~ ':vartype 3734 |:consttype 3734 [^}]*[[] -?[0-9]+ (?!([1-5]?[0-9]|6[0-3]) 0 0 )';
-
 -- Built-in functions count too unless they are immutable: a CHECK constraint may call pg_read_file() or query_to_xml().
 -- pg_depend has no entries for them, so the stored expression is searched.
 create or replace function synapsedb.calls_user_code(expression text) returns boolean
@@ -66,8 +56,7 @@ language plpgsql stable strict set search_path = pg_catalog, pg_temp
 set standard_conforming_strings = on as $calls$
 begin
     return synapsedb.hides_dependency(expression) or exists (
-        select from regexp_matches(expression, ':(funcid|opfuncid|opno|[a-z_]*type[a-z]*) (\d+)', 'g') parts,
-            lateral (select parts[1] as field, parts[2]::oid as object) f
+        select from synapsedb.tree_references(expression)
         where case
             when field in ('funcid', 'opfuncid') then not exists (
                 select from pg_proc p join pg_language l on l.oid = p.prolang

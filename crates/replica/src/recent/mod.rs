@@ -99,11 +99,11 @@ pub struct RecentWrites {
 /// The source of a write that is recorded in the conflict history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteSource {
-    /// It was decoded from the local WAL.
+    /// The write was decoded from the local WAL.
     Local,
-    /// It comes from another node and is applied now.
+    /// The write comes from another node and is being applied now.
     Remote,
-    /// It was applied, and decoded from the local WAL, before the agent started.
+    /// The write was applied, and decoded from the local WAL, before the agent started.
     Known,
 }
 
@@ -176,17 +176,17 @@ impl RecentWrites {
         self.catalog.load(Ordering::Acquire)
     }
 
-    /// A table or a policy may have changed here.
+    /// Records that a local table or policy may have changed.
     pub fn catalog_changed(&self) {
         self.catalog.fetch_add(1, Ordering::Release);
     }
 
-    /// Children that may have lost their parents.
+    /// Queues checks for child rows that may have lost their parents.
     pub fn look_for_orphans(&self, orphans: Vec<OrphanCandidates>) {
         self.orphans.look_for(orphans, self.node.config.foreign_key_parents_max);
     }
 
-    /// The local WAL has been decoded up to here.
+    /// Records that the local WAL has been decoded up to `lsn`.
     pub fn set_decoded(&self, lsn: Lsn) {
         self.decoded.send_if_modified(|decoded| std::mem::replace(decoded, lsn) < lsn);
     }
@@ -263,7 +263,8 @@ pub fn note(
 ) -> bool {
     if matches!(change, Change::Truncate { .. }) {
         history.truncated(keys.table, writer);
-        return false;
+        return side == WriteSource::Remote
+            && !history.unseen_inserts(keys.table, writer).is_empty();
     }
     let closely = keys.policy().is_some() && note_writes(history, keys, change, writer, side);
     note_places(history, keys, change, writer, side) || closely
@@ -324,7 +325,7 @@ fn note_places(
             let mut closely = false;
             match before.filter(|before| *before != row) {
                 Some(before) => {
-                    closely |= note_delete(history, before, writer, side);
+                    closely |= note_delete(history, keys, before, writer, side);
                     closely |= note_new(history, keys, new, writer, side);
                 }
                 None => {
@@ -336,18 +337,24 @@ fn note_places(
             closely
         }
         Change::Delete { old, .. } => match keys.row(old_values(old)) {
-            Some(row) => note_delete(history, row, writer, side),
+            Some(row) => note_delete(history, keys, row, writer, side),
             None => false,
         },
         Change::Truncate { .. } => false,
     }
 }
 
-fn note_delete(history: &mut History, row: Digest, writer: &Writer<'_>, side: WriteSource) -> bool {
+fn note_delete(
+    history: &mut History,
+    keys: &RowKeys,
+    row: Digest,
+    writer: &Writer<'_>,
+    side: WriteSource,
+) -> bool {
     history.deleted(row, writer.version)
         && match side {
             WriteSource::Local => true,
-            WriteSource::Remote => !history.losing_inserts(row, writer).is_empty(),
+            WriteSource::Remote => !history.losing_inserts(keys.table, row, writer).is_empty(),
             WriteSource::Known => false,
         }
 }
@@ -361,11 +368,17 @@ fn note_new(
 ) -> bool {
     let Some(row) = keys.row(new) else { return false };
     let mut closely = note_row(history, row, writer, side);
-    closely |= side == WriteSource::Remote && history.is_truncated_unseen(keys.table, writer);
+    closely |= side == WriteSource::Remote && note_inserter(history, keys.table, writer);
     for value in keys.claims(new) {
         closely |= history.claim(value, row, writer);
     }
     closely
+}
+
+/// Records that a remote transaction inserts into a table. The result is that of [`note`].
+pub fn note_inserter(history: &mut History, table: Digest, writer: &Writer<'_>) -> bool {
+    history.inserts_into(table, writer.version);
+    history.is_truncated_unseen(table, writer)
 }
 
 /// Records a new row, except for its unique values. The result is that of [`note`].

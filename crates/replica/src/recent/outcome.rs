@@ -66,7 +66,7 @@ impl Outcomes {
         BEGINNING_MS + self.begun.elapsed().as_millis() as u64
     }
 
-    /// A transaction with these markers has committed.
+    /// Records that a transaction with these markers has committed.
     pub fn note(&self, lsn: Lsn, marks: &mut Vec<(Id, CommitDurability)>) {
         if marks.is_empty() {
             return;

@@ -26,7 +26,7 @@ pub fn note(
             Value::Null | Value::Unchanged | Value::Binary(_) => None,
         }
     };
-    // A table without a row has the default, and so has one whose policy this version does not know.
+    // A table without a row, or with a policy that this version does not know, has the default policy.
     let policy = |row: Option<&[Value<'_>]>| -> TablePolicy {
         let told = row.and_then(|row| text(row, "policy"));
         told.and_then(|told| told.parse().ok()).unwrap_or_default()

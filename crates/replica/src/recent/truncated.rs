@@ -36,8 +36,12 @@ pub async fn writers(
         return Ok(writers.clone());
     }
     let by = taken.by;
-    let writers =
+    let own = writers::before_truncate(recent, table.clone(), by).await?;
+    let mut writers =
         writers::last_seen(recent, table, move |origin| taken.spans.get(&origin).copied()).await?;
+    // A local truncate is in the history before it is in the spool, so this result must not be cached.
+    let Some(own) = own else { return Ok(Arc::new(writers)) };
+    writers.merge(own);
     let writers = Arc::new(writers);
     if known.len() >= KEPT {
         known.pop_first();

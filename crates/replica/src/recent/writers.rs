@@ -22,6 +22,7 @@ use crate::recent;
 const READS_MAX: u32 = 5;
 
 /// The table whose writers are searched for.
+#[derive(Clone)]
 pub struct Table {
     /// The table's schema.
     pub schema: String,
@@ -35,7 +36,7 @@ pub struct Table {
 pub enum FoundWriter {
     /// This transaction.
     Writer(RowVersion),
-    /// The transaction of the stamp itself, or an unknown one.
+    /// The transaction that has this commit timestamp, or an unknown transaction.
     OfTheStamp,
     /// A writer that all future transactions have seen.
     Earlier,
@@ -98,6 +99,39 @@ pub(crate) async fn last_seen(
     span: impl Fn(NodeId) -> Option<Span> + Send + 'static,
 ) -> Result<Writers> {
     scan(recent, table, span, true).await
+}
+
+/// The rows that a transaction wrote to the table before its last truncate of the table. `None` if the truncate is not
+/// in the spool.
+///
+/// # Errors
+/// A spool cannot be read.
+pub(crate) async fn before_truncate(
+    recent: &RecentWrites,
+    table: Table,
+    by: RowVersion,
+) -> Result<Option<Writers>> {
+    let spools = spools_of(recent, by.origin);
+    let holds =
+        |spool: &Spool| spool.first_available() < by.lsn && by.lsn <= *spool.tail_watch().borrow();
+    let Some(spool) = spools.into_iter().find(holds) else { return Ok(None) };
+    // The first pass finds the truncate, so that a large load after it takes no memory.
+    let read = move || {
+        let (mut truncates, mut writers) = (0_usize, Writers::default());
+        visit_changes(&spool, by.lsn, &table, |_, change| {
+            truncates += usize::from(matches!(change, Change::Truncate { .. }));
+            true
+        })?;
+        visit_changes(&spool, by.lsn, &table, |keys, change| {
+            truncates -= usize::from(matches!(change, Change::Truncate { .. }));
+            if let Some(row) = change.rows().1.and_then(|new| keys.row(new)) {
+                writers.wrote(row, by);
+            }
+            truncates > 0
+        })?;
+        Ok(Some(writers))
+    };
+    tokio::task::spawn_blocking(read).await.context("the spool reader task panicked")?
 }
 
 async fn scan(
@@ -188,6 +222,39 @@ impl WriterScan<'_> {
         }
         Ok(())
     }
+}
+
+/// Passes the inserts, updates and truncates of the table in one transaction to `visit`, until that returns false.
+fn visit_changes(
+    spool: &Spool,
+    lsn: Lsn,
+    table: &Table,
+    mut visit: impl FnMut(&RowKeys, &Change<'_>) -> bool,
+) -> Result<()> {
+    let (mut reader, mut relations) = (spool.reader_from(lsn)?, BTreeMap::new());
+    while let Some(frame) = reader.try_next()?
+        && frame.commit_lsn().is_none_or(|found| found == lsn)
+    {
+        for raw in frame.message_slices() {
+            if raw.first() == Some(&b'R') {
+                relations.insert(relation_id(raw), keys_of(raw, table)?);
+            } else if matches!(raw.first(), Some(b'I' | b'U' | b'T'))
+                && let Message::Change(change) = pgoutput::decode(raw)?
+            {
+                let keys = |id: &u32| relations.get(id).and_then(Option::as_ref);
+                let keys = match &change {
+                    Change::Truncate { relations: ids, .. } => ids.iter().find_map(keys),
+                    Change::Insert { relation, .. }
+                    | Change::Update { relation, .. }
+                    | Change::Delete { relation, .. } => keys(relation),
+                };
+                if keys.is_some_and(|keys| !visit(keys, &change)) {
+                    return Ok(());
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The positions of the table's key; `None` for another table, or if the key was different.

@@ -11,14 +11,14 @@ pub const PREFIX: &str = "synapsedb.term";
 /// the publisher accepts [`Marker::Reverted`] and [`Marker::Closed`] under this one alone.
 pub const REVERT_ORIGIN: &str = "synapsedb_revert";
 
-/// What the client of an endpoint transaction may have been told if the transaction turns out to be an orphan.
+/// The response that the client of an endpoint transaction may have received if the transaction becomes an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acknowledgment {
-    /// That it committed.
+    /// The client may have received a successful commit.
     Possible,
-    /// Nothing but an error: the commit waited for a majority, which an orphan has not reached in time.
+    /// Only an error: the commit waited for a majority, which an orphan has not reached in time.
     Impossible,
-    /// It has no client: the agent resolved another orphan with it, and the next primary does that again.
+    /// There is no client: the agent used the transaction to resolve another orphan, which the next primary repeats.
     Replay,
 }
 
@@ -27,8 +27,8 @@ pub enum Acknowledgment {
 pub enum Marker {
     /// The transaction went through the endpoint in this term.
     Stamp(Epoch, Acknowledgment),
-    /// A stamp for a transaction that was prepared at this position. Another session committed it, and may have been
-    /// told so.
+    /// A stamp for a transaction that was prepared at this position. Another session committed it, and may have
+    /// received an acknowledgment.
     PreparedStamp(Epoch, Lsn),
     /// The transaction went through the endpoint in a cluster without terms, such as one of two nodes.
     Endpoint,

@@ -43,9 +43,9 @@ pub enum OwnState {
     /// The agent has started, and has not yet learned whether a failover took place while it was down.
     #[default]
     Unknown,
-    /// It contains no orphans.
+    /// The data contains no orphans.
     Clean,
-    /// It does; the text explains what is being done about them.
+    /// The data contains orphans. The text explains how they are being handled.
     Orphaned(String),
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::durability::Class;
@@ -80,6 +80,8 @@ pub struct LaneActivity {
     pub delay_ms: Option<u64>,
     /// The strongest class for which commits at the origin may be waiting.
     awaited: Class,
+    /// The end of the worker's last wait for the local clock.
+    clock_wait_end: Option<Instant>,
     /// How often applying has failed since the last success.
     failures: u32,
 }
@@ -361,7 +363,7 @@ impl ActivityTracker {
         self.lock().lanes.get(&origin).map_or(Class::Local, |lane| lane.awaited)
     }
 
-    /// Applying has failed in a way that usually passes. It is reported once it keeps failing.
+    /// Records an apply failure that is usually transient. It is reported only if it persists.
     pub fn apply_failed(&self, origin: NodeId, lsn: Lsn, reason: &str) {
         let failures = {
             let mut inner = self.lock();
@@ -384,6 +386,17 @@ impl ActivityTracker {
     /// Records that an apply worker waits for the transaction `lsn` of node `cause`.
     pub fn waiting_for(&self, origin: NodeId, cause: NodeId, lsn: Lsn) {
         self.set(origin, LaneState::Waiting(cause, lsn));
+    }
+
+    /// Records that an apply worker waits until `end`, because the local clock has not reached the next commit time.
+    pub fn waiting_for_clock(&self, origin: NodeId, end: Instant) {
+        self.lock().lanes.entry(origin).or_default().clock_wait_end = Some(end);
+    }
+
+    /// Whether an apply worker has waited for the local clock within the last `period`.
+    pub fn has_waited_for_clock(&self, origin: NodeId, period: Duration) -> bool {
+        let end = self.lock().lanes.get(&origin).and_then(|lane| lane.clock_wait_end);
+        end.is_some_and(|end| end + period > Instant::now())
     }
 
     /// Records that the next commit time of `origin` is `us` microseconds too far ahead, and logs that once.

@@ -111,7 +111,7 @@ impl ThisNode {
         self.raft.state().gaps.blocking(self.identity.node, self.database()).is_some()
     }
 
-    /// Whether several nodes own shards. Their transactions wait for rows, which must then be sent at once.
+    /// Whether several nodes own shards. Their transactions wait for rows, which must then be sent immediately.
     pub fn has_shard_owners(&self) -> bool {
         self.raft.state().shards.has_owners()
     }

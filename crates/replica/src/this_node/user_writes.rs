@@ -1,4 +1,4 @@
-//! Tells polling loops whether users have written to a database, so that an idle database is not polled.
+//! Signals to polling loops whether users have written to a database, so that an idle database is not polled.
 //!
 //! The publisher and the apply workers report every transaction but the probes. `monitoring::write_detector` reports
 //! the writes that logical decoding does not show.

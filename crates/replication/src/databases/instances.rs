@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -53,6 +53,25 @@ pub type ComponentFactory = Box<
 #[error("{0}")]
 pub(super) struct Shortage(pub(super) String);
 
+/// Waiters in the order of their arrival.
+#[derive(Default)]
+pub(super) struct Turns(Mutex<Vec<Weak<()>>>);
+
+impl Turns {
+    /// Adds a waiter, which leaves when the result is dropped.
+    fn join(&self) -> Arc<()> {
+        let turn = Arc::new(());
+        self.0.lock().push(Arc::downgrade(&turn));
+        turn
+    }
+
+    fn is_first(&self, turn: &Arc<()>) -> bool {
+        let mut waiters = self.0.lock();
+        waiters.retain(|waiter| waiter.strong_count() > 0);
+        waiters.first().is_some_and(|first| first.ptr_eq(&Arc::downgrade(turn)))
+    }
+}
+
 pub(super) struct Manager {
     pub(super) cluster: ClusterHandles,
     /// The replication of the main database.
@@ -64,6 +83,8 @@ pub(super) struct Manager {
     pub(super) lags: Mutex<Lags>,
     /// Locked from the check of the limits until a database counts as active.
     pub(super) resuming: tokio::sync::Mutex<()>,
+    /// The clients that wait for a database to be resumed.
+    pub(super) turns: Turns,
     /// What the archiver has read; absent unless this node archives.
     pub(super) archived: Mutex<Option<DatabasePositions>>,
     /// Requests a survey.
@@ -188,10 +209,11 @@ impl Manager {
         self.state().databases.active().filter(is_starting).count()
     }
 
-    /// Has all nodes resume a database; for a client, only once few others are starting. Fails with [`Shortage`] if
-    /// this server has no room for it.
+    /// Has all nodes resume a database; for a client, after earlier clients and once few others are starting. Fails
+    /// with [`Shortage`] if this server has no room for it.
     pub(super) async fn resume(&self, id: DatabaseId, demand: Demand) -> Result<()> {
         let started = Instant::now();
+        let turn = (demand == Demand::Client && !self.is_active(id)).then(|| self.turns.join());
         while !self.is_active(id) {
             let resuming =
                 timeout(WAIT_MAX, self.resuming.lock()).await.context("Raft does not respond")?;
@@ -202,7 +224,8 @@ impl Manager {
                 bail!(Shortage(shortage));
             }
             let starting = self.starting();
-            if demand == Demand::Agent || starting < STARTING_MAX || started.elapsed() > TURN_WAIT {
+            let is_due = |turn| self.turns.is_first(turn) && starting < STARTING_MAX;
+            if turn.as_ref().is_none_or(is_due) || started.elapsed() > TURN_WAIT {
                 if self.propose(id, Change::Resume).await? && demand == Demand::Client {
                     tracing::info!(
                         "resuming database \"{}\" for a client; {starting} others are starting",
@@ -387,4 +410,20 @@ impl Manager {
 pub(super) fn is_unknown_service(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(CallError::Remote { message, .. })
         if message.contains("does not provide service"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn turns_are_granted_in_arrival_order() {
+        let turns = Turns::default();
+        let [first, second, third] = [(); 3].map(|()| turns.join());
+        drop(second);
+        let fourth = turns.join();
+        assert_eq!([&first, &third, &fourth].map(|it| turns.is_first(it)), [true, false, false]);
+        drop(first);
+        assert_eq!([&third, &fourth].map(|it| turns.is_first(it)), [true, false]);
+    }
 }

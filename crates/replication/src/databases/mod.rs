@@ -61,6 +61,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
         limits: Mutex::default(),
         lags: Mutex::default(),
         resuming: tokio::sync::Mutex::default(),
+        turns: instances::Turns::default(),
         archived: Mutex::default(),
         wake: Notify::new(),
         permit: Mutex::default(),

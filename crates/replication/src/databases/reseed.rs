@@ -20,7 +20,7 @@ use crate::monitoring;
 
 const SERVICE: &str = "databases.reseed_obstacles";
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// How long no client may have written to the node. Otherwise the node would be stopped in vain.
+/// How long no client may have written to the node. Otherwise the node would be stopped needlessly.
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 pub(super) fn serve(manager: &Arc<Manager>) {

@@ -93,7 +93,9 @@ impl FlowControl {
             let origins = tails.iter().filter(|(origin, _)| *origin != node.identity.node);
             let backlogs = origins.filter_map(|(origin, received)| {
                 let sample = Sample { at_ms, received, applied: applied.get(origin) };
-                meters.entry(origin).or_default().record(sample)
+                let backlog = meters.entry(origin).or_default().record(sample);
+                // Slower writers cannot shorten the lag behind a clock that is ahead.
+                backlog.filter(|_| !node.activity.has_waited_for_clock(origin, INTERVAL))
             });
             let backlog = backlogs.max();
             let of_primary = node.raft.state().primary.and_then(|primary| meters.get(&primary));

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_that_of_the_last_transaction_until_probes_stop() {
+    fn lag_equals_the_delay_of_the_last_transaction_until_probes_stop() {
         assert_eq!(estimate_ms(Some(1), Some(1_990), 4_000), Some(1));
         assert_eq!(estimate_ms(Some(900), Some(1_990), 4_000), Some(900), "it catches up");
         assert_eq!(estimate_ms(Some(1), Some(4_001), 4_000), Some(4_001), "nothing comes");

@@ -170,7 +170,7 @@ impl Handle {
         &self.parts.recent.node.background_ddl
     }
 
-    /// Tells a polling loop when users have written, on this node or another.
+    /// Notifies a polling loop when users have written, on this node or another.
     pub fn watch_writes(&self) -> synapsedb_replica::this_node::user_writes::WriteWatch {
         self.parts.recent.node.writes.watch()
     }

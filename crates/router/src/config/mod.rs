@@ -15,37 +15,37 @@ pub(crate) mod reload;
 
 use pools::PoolRule;
 
-/// The database that a client asks for to get the console.
+/// The database name through which a client connects to the admin console.
 pub(crate) const CONSOLE_DATABASE: &str = "synapsedb_admin";
 
 /// The limits and addresses of the router.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Where clients connect that may be served by any healthy node.
+    /// The address of the read endpoint, which routes to any healthy node.
     pub read_listen: SocketAddr,
-    /// Where clients connect that must be served by the primary.
+    /// The address of the write endpoint, which routes to the primary.
     pub write_listen: SocketAddr,
-    /// Where clients connect whose reads go to any healthy node and whose writes go to the primary; without it there is
-    /// no such endpoint.
+    /// The address of the split endpoint, which routes reads to any healthy node and writes to the primary. The
+    /// endpoint is disabled if this is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split_listen: Option<SocketAddr>,
     /// The interval at which a database's catalog of effects is validated if no DDL is announced.
     pub split_names_max_age_ms: u64,
-    /// Texts whose verdict the split endpoint keeps, of one database on one worker.
+    /// The number of query classifications that the split endpoint caches per database and worker.
     pub split_texts_max: usize,
     /// How many rows of partially stored tables a statement can fetch from other nodes; 0 for any number.
     pub fetch_rows_max: u32,
     /// Whether a statement that fetches more rows fails, instead of receiving a warning.
     pub enforce_fetch_rows_max: bool,
-    /// Load balancers, as addresses or networks: what they say of a client's address by the PROXY protocol is believed.
+    /// The addresses or networks of the load balancers whose PROXY protocol headers are trusted.
     #[serde(deserialize_with = "networks")]
     pub proxy_protocol_from: Vec<IpNet>,
     /// Host-based authentication rules of the endpoints, as lines of `pg_hba.conf`. An empty list admits every client.
     pub hba: Vec<String>,
-    /// Sessions at once on this agent, all endpoints together; one more is refused with 53300.
+    /// The maximum number of concurrent sessions on all endpoints of this agent; more are refused with 53300.
     pub clients_max: usize,
-    /// Clients of one role at once on this agent; one more is refused with 53300. 0 for no limit.
+    /// The maximum number of concurrent clients per role on this agent; more are refused with 53300. 0 for no limit.
     pub user_clients_max: usize,
     /// Connections that may take `startup_timeout_ms` for their startup packet. Further ones must send it promptly.
     pub startups_max: usize,
@@ -53,83 +53,82 @@ pub struct Config {
     pub startup_timeout_ms: u64,
     /// The largest startup packet; PostgreSQL accepts 10,000 bytes.
     pub startup_bytes_max: usize,
-    /// From connecting to a node's PostgreSQL server to the first message of its answer.
+    /// The timeout from connecting to a node's PostgreSQL server until its first response.
     pub connect_timeout_ms: u64,
     /// How long a client of the read endpoint waits for a node to become ready.
     pub read_wait_ms: u64,
-    /// How long a client of the write endpoint waits for a primary that answers.
+    /// How long a client of the write endpoint waits for a responsive primary.
     pub write_wait_ms: u64,
-    /// Between two attempts while waiting.
+    /// The delay between attempts while waiting.
     pub retry_ms: u64,
-    /// A node whose rows are older than this is not read from on the read endpoint while another's are not; 0 for no
-    /// bound. They are known to be old only to within `replication.probe_interval_ms`.
+    /// The read endpoint avoids a node whose replication lag exceeds this, unless all nodes do; 0 for no limit. The lag
+    /// is only accurate to `replication.probe_interval_ms`.
     pub read_lag_max_ms: u64,
-    /// How long a member may take to say how far it is, when a session changes its node or reads what is global.
+    /// The timeout for a member to report its positions, when a session changes its node or needs a global read.
     pub position_timeout_ms: u64,
-    /// How long the sessions on an old primary may go on to finish their transaction; idle ones end at once.
+    /// How long sessions on a former primary may take to finish their transactions; idle sessions end immediately.
     pub primary_change_grace_ms: u64,
-    /// What the write endpoint does while this agent hears no majority of the nodes.
+    /// The behavior of the write endpoint while this agent cannot reach a majority of the nodes.
     pub without_majority: WithoutMajority,
-    /// How long sessions may go on to finish their transaction when the agent stops; idle ones end at once.
+    /// How long sessions may take to finish their transactions when the agent stops; idle sessions end immediately.
     pub drain_ms: u64,
-    /// After the grace: how long to wait for the end of a message that is being sent, and then for the client to
-    /// take the last error.
+    /// After the grace period, how long to wait for a partly sent message to complete, and then for the client to
+    /// receive the final error.
     pub farewell_ms: u64,
     /// When a client gets a server connection, and for how long.
     pub pool_mode: PoolMode,
-    /// How consistent the reads of a session are that does not say (`synapsedb.consistency`).
+    /// The default read consistency of a session (`synapsedb.consistency`).
     pub consistency: Consistency,
     /// Threads that serve clients, at most 8; 0 for one for every two cores.
     pub workers: usize,
     /// Server connections of one role in one database on one node.
     pub pool_size: usize,
-    /// Connections that such a pool has at the least, from the first login on; 0 for none.
+    /// The minimum number of connections in each pool, from the first login on; 0 for none.
     pub pool_size_min: usize,
-    /// What is otherwise for some clients: `[[router.pools]]`.
+    /// Overrides for specific roles and databases: `[[router.pools]]`.
     pub pools: Vec<PoolRule>,
     /// How long a client waits for a server connection when all are in use.
     pub query_wait_timeout_ms: u64,
-    /// A server connection that nobody has used for so long is closed; 0 for never.
+    /// A server connection that is idle for this long is closed; 0 for never.
     pub server_idle_timeout_ms: u64,
-    /// A server connection is not lent again when it is so old; 0 for no limit.
+    /// A server connection of this age is not reused; 0 for no limit.
     pub server_lifetime_ms: u64,
     /// Prepared statements that a server connection keeps.
     pub prepared_statements_max: usize,
-    /// The longest statement that is looked at as a whole and can be prepared by name, in bytes.
+    /// The longest statement that is analyzed in full and can be prepared by name, in bytes.
     pub query_bytes_max: usize,
     /// Channels that a client may listen to through a shared connection; with more it keeps a connection of its own.
     pub listen_channels_max: usize,
-    /// Channels of one shared listener; a client whose channels would be more keeps a connection of its own.
+    /// The channel limit of one shared listener. A client that would exceed it keeps a dedicated connection.
     pub listener_channels_max: usize,
-    /// Notifications that wait for one client, in bytes: with more its session ends.
+    /// The limit for one client's queued notifications, in bytes. Exceeding it ends the session.
     pub notifications_bytes_max: usize,
-    /// Whether transactions that have written carry a marker, by which a COMMIT whose server connection was lost can be
-    /// told from one that did not take effect.
+    /// Whether writing transactions carry a marker, which determines the outcome of a COMMIT whose server connection
+    /// was lost.
     pub resolve_commits: bool,
-    /// How long a client whose COMMIT was lost waits for that at most.
+    /// How long a client waits for the outcome of such a COMMIT.
     pub resolve_wait_ms: u64,
-    /// How late a login with a wrong password is answered.
+    /// The delay before the response to a login with a wrong password.
     pub failed_login_delay_ms: u64,
     /// Whether server connections by TCP are encrypted: `off`, `prefer`, `require` or `verify-full`.
     pub server_tls: ServerTls,
-    /// The authorities (PEM) that `verify-full` trusts; empty for the cluster's own.
+    /// The CA certificates (PEM) that `verify-full` trusts; empty for the cluster CA.
     pub server_tls_ca_file: PathBuf,
-    /// Whether clients must show a certificate, beside proving their password: `off`, `allow` or `require`.
+    /// Whether clients must present a certificate in addition to their password: `off`, `allow` or `require`.
     pub client_certificates: ClientCertificates,
-    /// The authorities (PEM) of clients' certificates; needed unless `client_certificates` is `off`.
+    /// The CA certificates (PEM) for client certificates; required unless `client_certificates` is `off`.
     pub tls_client_ca_file: PathBuf,
-    /// The lists (PEM) of clients' certificates that their authorities have revoked; empty for none.
+    /// The revocation lists (PEM) for client certificates; empty for none.
     pub tls_client_crl_file: PathBuf,
     /// The certificate chain (PEM) that the endpoints present; empty for the node certificate.
     pub tls_cert_file: PathBuf,
     /// The private key (PEM) of `tls_cert_file`.
     pub tls_key_file: PathBuf,
-    /// How often it is looked whether the files of certificates have changed.
+    /// How often the certificate files are checked for changes.
     pub tls_reload_interval_ms: u64,
-    /// Which roles the holder of a certificate may be, beside the one that it names.
+    /// The roles that the holder of a certificate may use in addition to the role that it names.
     pub certificate_roles: Vec<CertificateRole>,
-    /// Idle time before TCP keepalive probes, 1 s at least; a peer that has vanished is noticed about twice as long
-    /// after it was last heard.
+    /// Idle time before TCP keepalive probes, at least 1 s. A lost peer is detected after about twice this time.
     pub keepalive_ms: u64,
 }
 
@@ -192,7 +191,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The file of the authority of the clients' certificates, if they are asked for one.
+    /// The CA file for client certificates, if clients are asked for one.
     pub fn client_authority(&self) -> Option<&Path> {
         match self.client_certificates {
             ClientCertificates::Off => None,
@@ -208,7 +207,7 @@ impl Config {
         is_set.then(|| (self.tls_cert_file.clone(), self.tls_key_file.clone()))
     }
 
-    /// The file of the clients' certificates that are revoked, if there is one.
+    /// The revocation list file for client certificates, if there is one.
     pub fn client_revocations(&self) -> Option<&Path> {
         let file = self.tls_client_crl_file.as_path();
         (!file.as_os_str().is_empty()).then_some(file)
@@ -283,7 +282,7 @@ pub enum Endpoint {
 impl Endpoint {
     pub(crate) const COUNT: usize = 3;
 
-    /// As it stands in metrics, logs and errors.
+    /// The name in metrics, logs and errors.
     pub fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -341,12 +340,12 @@ impl Consistency {
         }
     }
 
-    /// As `SET synapsedb.consistency` has it.
+    /// Parses a value of `SET synapsedb.consistency`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| text.eq_ignore_ascii_case(one.name()))
     }
 
-    /// Whether a session keeps to its node.
+    /// Whether a session stays on its node.
     pub(crate) fn keeps_home(self) -> bool {
         match self {
             Self::Eventual => false,
@@ -361,19 +360,19 @@ impl Consistency {
 pub enum ServerTls {
     /// Never.
     Off,
-    /// If the server offers it; its certificate is not looked at, but SCRAM is bound to it.
+    /// If the server offers TLS. Its certificate is not verified, but SCRAM is bound to it.
     #[default]
     Prefer,
-    /// Always; its certificate is not looked at, but SCRAM is bound to it.
+    /// Always. The server's certificate is not verified, but SCRAM is bound to it.
     Require,
     /// Always, with a certificate from a trusted CA.
     VerifyCa,
-    /// Always, and its certificate must be of a trusted authority and name the host of the server's address.
+    /// Always, with a certificate from a trusted CA that matches the host of the server's address.
     VerifyFull,
 }
 
 impl ServerTls {
-    /// As it stands in the configuration.
+    /// The name in the configuration.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Off => "off",
@@ -396,20 +395,20 @@ impl ServerTls {
     }
 }
 
-/// Whether clients must show a certificate, beside proving their password.
+/// Whether clients must present a certificate in addition to their password.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientCertificates {
-    /// They are not asked for one.
+    /// No certificate is requested.
     #[default]
     Off,
-    /// They may; one that is shown must be trusted and name the role.
+    /// A certificate is optional, but if presented must be trusted and name the role.
     Allow,
-    /// They must, as by `clientcert=verify-full` in `pg_hba.conf`.
+    /// A certificate is required, as with `clientcert=verify-full` in `pg_hba.conf`.
     Require,
 }
 
-/// A role that the holder of a certificate may be, though the certificate names another.
+/// A role that the holder of a certificate may use, although the certificate names another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CertificateRole {

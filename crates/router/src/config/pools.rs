@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Config, PoolMode};
 
-/// `[[router.pools]]`: what is otherwise for some clients. The first rule that fits them and says it decides.
+/// `[[router.pools]]`: overrides for some clients. The first matching rule that sets an option applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolRule {
@@ -12,9 +12,9 @@ pub struct PoolRule {
     pub database: String,
     /// The role; empty for any.
     pub user: String,
-    /// In place of `router.pool_mode`.
+    /// Overrides `router.pool_mode`.
     pub mode: Option<PoolMode>,
-    /// In place of `router.pool_size`.
+    /// Overrides `router.pool_size`.
     pub size: Option<usize>,
 }
 
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_rule_that_fits_and_says_it_decides() {
+    fn the_first_matching_rule_that_sets_an_option_applies() {
         let rule = |database: &str, user: &str, mode, size| PoolRule {
             database: database.to_owned(),
             user: user.to_owned(),

@@ -21,7 +21,7 @@ pub type ConfigLoader = Box<dyn Fn() -> Result<(Config, Vec<String>)> + Send + S
 /// One thread's cached copy of the active configuration.
 pub(crate) type CachedConfig = Cache<Arc<ArcSwap<Config>>, Arc<Config>>;
 
-/// What was used when the router was made: for another value the agent must be started anew.
+/// The keys that are read when the router is created. Changing them requires a restart of the agent.
 const FIXED: [&str; 14] = [
     "client_certificates",
     "keepalive_ms",
@@ -39,7 +39,7 @@ const FIXED: [&str; 14] = [
     "write_listen",
 ];
 
-/// Whether a key can be changed only by starting the agent anew.
+/// Whether changing a key requires a restart of the agent.
 pub(crate) fn is_fixed(key: &str) -> bool {
     FIXED.contains(&key)
 }
@@ -47,13 +47,13 @@ pub(crate) fn is_fixed(key: &str) -> bool {
 /// The result of reloading the configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReloadOutcome {
-    /// The keys of the section that have another value now.
+    /// The keys of the section whose values have changed.
     pub(crate) changed: Vec<String>,
-    /// The keys and sections whose new values need the agent to be started anew.
+    /// The keys and sections whose new values require a restart of the agent.
     pub(crate) waiting: Vec<String>,
 }
 
-/// `now`, with what `read` says otherwise and may be changed.
+/// `now`, with the changes from `read` that can be applied at run time.
 fn merge(now: &Config, read: &Config) -> Result<(Config, ReloadOutcome)> {
     let (before, mut merged) = (keys(now), keys(read));
     let mut reloaded = ReloadOutcome::default();
@@ -85,22 +85,22 @@ impl ActiveConfig {
         Self(Arc::new(ArcSwap::from_pointee(config)))
     }
 
-    /// As it is at this moment; takes no lock.
+    /// The current configuration. Takes no lock.
     pub(crate) fn load(&self) -> Guard<Arc<Config>> {
         self.0.load()
     }
 
-    /// The same for one thread, which finds out faster that nothing has changed.
+    /// The same through a per-thread cache, which is faster if nothing has changed.
     pub(crate) fn follow(&self) -> CachedConfig {
         Cache::new(Arc::clone(&self.0))
     }
 }
 
-/// Reads the configuration again.
+/// Reloads the configuration.
 pub(crate) struct Reloader {
     pub(crate) config: ActiveConfig,
     read_again: Arc<ConfigLoader>,
-    /// Held while it is read.
+    /// Held during a reload.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -109,11 +109,10 @@ impl Reloader {
         Self { config, read_again: Arc::new(read_again), turn: tokio::sync::Mutex::default() }
     }
 
-    /// Reads the file again and puts what it says in force. Sessions that are there keep how they are pooled and how
-    /// consistent they read.
+    /// Rereads the file and applies it. Existing sessions keep their pool mode and read consistency.
     ///
     /// # Errors
-    /// The file cannot be read, or something in it is wrong: then nothing is changed.
+    /// The file is unreadable or invalid; nothing is changed.
     pub(crate) async fn reload(&self) -> Result<ReloadOutcome> {
         let _turn = self.turn.lock().await;
         let read_again = Arc::clone(&self.read_again);
@@ -137,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_change_does_and_the_rest_is_told() {
+    fn reload_applies_changeable_keys_and_reports_keys_that_need_a_restart() {
         let now = Config { pool_size: 5, workers: 2, ..Config::default() };
         let split_listen = Some(SocketAddr::from(([127, 0, 0, 1], 5003)));
         let read = Config { pool_size: 7, split_listen, workers: 1, clients_max: 9, ..now.clone() };
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_fixed_are_keys_of_the_section() {
+    fn all_fixed_keys_exist_in_the_router_section() {
         let some = SocketAddr::from(([127, 0, 0, 1], 5003));
         let keys = keys(&Config { split_listen: Some(some), ..Config::default() });
         for name in FIXED {

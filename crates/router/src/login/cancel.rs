@@ -18,7 +18,7 @@ use crate::session::worker::Worker;
 /// The service under which an agent takes cancel requests for its sessions from its peers.
 pub(crate) const SERVICE: &str = "router.cancel";
 
-/// Passes a cancel request to whoever has the session. As in PostgreSQL nobody learns whether it hit anything.
+/// Forwards a cancel request to the owner of the session. As in PostgreSQL, the result is not reported.
 pub(crate) async fn pass_on(worker: &Rc<Worker>, pid: u32, key: Bytes) {
     let (servers, cluster) = (&worker.servers, &worker.routes.cluster);
     servers.metrics.cancels.inc();
@@ -57,7 +57,7 @@ async fn every_peer(cluster: Arc<Cluster>, data: Bytes) {
         .await;
 }
 
-/// A session that keeps one server connection has that one's process id and key: they match only the one meant.
+/// A session with a dedicated connection has that backend's process ID and key, which match only that backend.
 async fn every_server(servers: &Servers, cluster: &Cluster, data: Bytes) {
     let addresses: Vec<Address> = {
         let state = cluster.state.borrow();
@@ -82,7 +82,7 @@ async fn every_server(servers: &Servers, cluster: &Cluster, data: Bytes) {
     futures_util::future::join_all(cancels).await;
 }
 
-/// Takes cancel requests for this agent's sessions from the peers that got them.
+/// Serves the cancel requests for this agent's sessions that its peers have received.
 pub(crate) fn serve(workers: &Arc<Workers>, peers: &peers::Handle) {
     let workers = Arc::downgrade(workers);
     peers.serve(SERVICE, move |_, body| {

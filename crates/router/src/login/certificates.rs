@@ -14,11 +14,11 @@ use synapsedb_cluster::tls::clients::{Files, LoadedCertificate, Stamp};
 
 use crate::config::Config;
 
-/// What clients are shown now, and where it comes from.
+/// The certificate currently presented to clients, and its source.
 pub(crate) struct Certificates {
     files: Files,
     now: RwLock<Arc<LoadedCertificate>>,
-    /// The files, as they were when they were read last.
+    /// The state of the files when they were last read.
     read: RwLock<Vec<Stamp>>,
     /// Whether `files` have never been usable.
     uses_fallback: AtomicBool,
@@ -67,7 +67,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// What clients are shown now.
+    /// The certificate currently presented to clients.
     pub(crate) fn now(&self) -> Arc<LoadedCertificate> {
         Arc::clone(&self.now.read())
     }
@@ -77,7 +77,7 @@ impl Certificates {
         self.expires.set(since.map_or(0, |since| since.as_secs() as i64));
     }
 
-    /// Looks at the files every so often, until `stop`.
+    /// Checks the files periodically until `stop`.
     pub(crate) async fn follow(&self, interval: Duration, stop: &Shutdown) {
         loop {
             tokio::select! {
@@ -87,7 +87,7 @@ impl Certificates {
         }
     }
 
-    /// Takes what the files hold, if they have changed and can be used; else everything stays as it was.
+    /// Reloads the files if they have changed and are usable; otherwise changes nothing.
     fn look(&self) {
         let stamps = self.files.stamps();
         let is_unchanged = *self.read.read() == stamps;
@@ -95,7 +95,7 @@ impl Certificates {
         if is_unchanged && !self.uses_fallback.load(Ordering::Relaxed) {
             return;
         }
-        // Those that change while they are read are read again at the next look.
+        // Files that change while they are read are reread at the next check.
         *self.read.write() = stamps;
         let file = self.files.certificate.display();
         match self.files.load() {

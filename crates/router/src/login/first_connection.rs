@@ -31,25 +31,25 @@ use crate::session::startup_settings::{self, StartupSettings, unescaped, words};
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionRequest<'a> {
     pub(crate) endpoint: Endpoint,
-    /// What its startup packet has set of the router's own settings.
+    /// The router settings from its startup packet.
     pub(crate) startup_settings: &'a StartupSettings,
     /// The role may log in to the database, as far as is known.
     pub(crate) known: bool,
-    /// It wants a replication session.
+    /// It requests a replication session.
     pub(crate) replicates: bool,
 }
 
 impl ConnectionRequest<'_> {
-    /// Whether it keeps its first connection, whatever its packet says.
+    /// Whether it keeps its first connection, regardless of its startup packet.
     fn keeps(self, account: &Account) -> bool {
         self.replicates || account.pooling.get().mode == PoolMode::Session
     }
 }
 
-/// What a startup packet with these parameters comes to.
+/// The effect of a startup packet with these parameters.
 ///
 /// # Errors
-/// No server can be reached, or the server refuses the packet: with the server's words.
+/// No server is reachable, or the server rejects the packet; the server's error is passed on.
 pub(crate) async fn find(
     routes: &Rc<Routes>,
     account: &Rc<Account>,
@@ -64,7 +64,7 @@ pub(crate) async fn find(
         return Ok((baseline, Greeting::default()));
     }
     let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
-    // Whoever shares connections is sent where it wants to go with each transaction.
+    // A pooled session is routed to its requested node per transaction.
     let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
     if place.0 == Endpoint::Write && is_logical_replication(parameters) {
         let refuse = |why| refusal(routes, wish, Endpoint::Write, ConnectFailure::Nobody(why));
@@ -121,7 +121,7 @@ struct InitialState {
     statement_timeout_ms: u64,
 }
 
-/// Opens a connection with this packet to a node of this kind, or to this very node.
+/// Opens a connection with this packet to a node of this kind, or to this specific node.
 async fn open(
     routes: &Rc<Routes>,
     account: &Account,
@@ -147,7 +147,7 @@ async fn open(
     first.await.map_err(|unreached| refusal(routes, wish, to, unreached))
 }
 
-/// Opens a session with this packet, and if it is to be pooled, asks what the packet has set.
+/// Opens a session with this packet and, if it will be pooled, queries the settings that the packet has set.
 async fn begin(
     routes: &Rc<Routes>,
     account: &Account,
@@ -169,13 +169,13 @@ async fn begin(
         return Ok((opened, InitialState::default()));
     }
     let initial = understand(routes, &mut opened.server, parameters).await;
-    // Its client has been told nothing yet, and may as well have another one.
+    // Nothing has been sent to the client yet, so another connection can be used.
     let address = address.tcp.clone();
     let lost = |error: QueryError| ConnectError::Unreachable { address, why: error.to_string() };
     initial.map(|initial| (opened, initial)).map_err(lost)
 }
 
-/// Asks a new connection what its startup packet has set.
+/// Queries a new connection for the settings that its startup packet has set.
 ///
 /// # Errors
 /// The connection broke.
@@ -215,7 +215,7 @@ async fn understand(
     Ok(initial)
 }
 
-/// Settings of two-part names, which `pg_settings` does not show.
+/// The custom settings (two-part names), which `pg_settings` does not show.
 fn custom(parameters: &[(String, String)]) -> Settings {
     let mut found = Settings::new();
     for (name, value) in parameters {
@@ -251,7 +251,7 @@ fn refusal(
                 "57P03" | "53300" => RefusalReason::ServerNotNow,
                 _ => RefusalReason::Server,
             };
-            // The server's own words end the session as they would have without the router.
+            // The server's own error ends the session, as it would without the router.
             Refusal { why, last: raw }
         }
         ConnectFailure::Nobody(RouteError::Draining) => {
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_of_two_parts_are_found_in_the_packet() {
+    fn custom_settings_are_extracted_from_the_startup_packet() {
         let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let parameters = [
             pair("user", "ada"),

@@ -8,10 +8,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use crate::config::CONSOLE_DATABASE;
 use crate::session::startup_settings::{self, StartupSettings};
 
-/// Length and code: nothing shorter is a first packet.
+/// The length and the code; no first packet is shorter.
 const SHORTEST: usize = 8;
-/// The newest minor version of the protocol that is spoken, whatever the servers speak. All that 3.2 changed is that a
-/// cancel key may have 4 to 256 bytes; ours have 4.
+/// The newest supported minor protocol version, regardless of the servers' versions. Version 3.2 only allows cancel
+/// keys of 4 to 256 bytes; the router's have 4.
 const MINOR_MAX: u16 = 2;
 /// PostgreSQL truncates the role name and the database name to this length (`NAMEDATALEN - 1`).
 const NAME_BYTES_MAX: usize = 63;
@@ -19,18 +19,18 @@ const NAME_BYTES_MAX: usize = 63;
 /// Why a first packet is refused.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartupError {
-    /// The client closed before it said anything; port probes do that.
+    /// The client closed the connection without sending anything, as port probes do.
     #[error("the client closed the connection before it sent a packet")]
     Closed,
     /// The connection broke within the packet.
     #[error("could not read the startup packet: {0}")]
     Broken(std::io::Error),
-    /// The length cannot be that of a first packet.
+    /// The length is invalid for a first packet.
     #[error(
         "invalid length of startup packet: {length} bytes; at least 8 and at most {max} are accepted"
     )]
     Length {
-        /// As the client gave it.
+        /// The length that the client sent.
         length: u32,
         /// `startup_bytes_max`.
         max: usize,
@@ -43,13 +43,13 @@ pub(crate) enum StartupError {
         /// Minor version.
         minor: u16,
     },
-    /// The body has not the layout it must have.
+    /// The body is malformed.
     #[error("invalid startup packet layout: {0}")]
     Layout(&'static str),
 }
 
 impl StartupError {
-    /// The SQLSTATE a client is told; `None` when there is nobody to tell.
+    /// The SQLSTATE to report; `None` if the client has disconnected.
     pub(crate) fn sqlstate(&self) -> Option<&'static str> {
         match self {
             Self::Closed | Self::Broken(_) => None,
@@ -61,11 +61,10 @@ impl StartupError {
 
 /// Reads one first packet of at most `bytes_max` bytes, and not a byte more.
 ///
-/// Reading no further matters: bytes sent in clear behind an encryption request must never be taken for bytes of the
-/// encrypted session.
+/// Plaintext that follows an encryption request must never be treated as part of the encrypted session.
 ///
 /// # Errors
-/// [`StartupError`]; nothing has been answered then.
+/// [`StartupError`]; no response has been sent.
 pub(crate) async fn read(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -97,14 +96,14 @@ pub(crate) async fn read(
     }
 }
 
-/// What a client says of itself.
+/// A client's startup packet.
 pub(crate) struct StartupPacket {
     minor: u16,
-    /// Without options of the protocol (`_pq_.`).
+    /// The parameters, without protocol options (`_pq_.`).
     pub(crate) parameters: Vec<(String, String)>,
     /// The protocol's options that it asked for.
     protocol_options: Vec<String>,
-    /// Settings of the router's own, which are not among the parameters.
+    /// The router's own settings, which are removed from the parameters.
     pub(crate) settings: StartupSettings,
 }
 
@@ -135,8 +134,8 @@ impl StartupPacket {
         found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// What a client that asks for more of the protocol is told first: as PostgreSQL 18 does, the version that will be
-    /// spoken, which is never newer than the one asked for.
+    /// The first response to a client that requests unsupported protocol features. As in PostgreSQL 18, it contains the
+    /// version that will be used, which is never newer than the requested one.
     pub(crate) fn negotiation(&self) -> BytesMut {
         let mut out = BytesMut::new();
         if self.minor > MINOR_MAX || !self.protocol_options.is_empty() {
@@ -146,7 +145,7 @@ impl StartupPacket {
         out
     }
 
-    /// Whether it wants a replication session.
+    /// Whether it requests a replication session.
     pub(crate) fn replicates(&self) -> bool {
         // PostgreSQL accepts any unique prefix of a Boolean value, in any case.
         let value = self.parameter("replication").unwrap_or("off").to_ascii_lowercase();
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn not_a_byte_behind_the_packet_is_read() {
+    async fn bytes_after_the_first_packet_are_not_consumed() {
         let mut bytes = packet(wire::SSL_CODE, b"");
         bytes.extend(b"injected");
         let mut from = bytes.as_slice();
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_first_packet_is_refused_with_its_reason() {
+    async fn invalid_first_packets_are_rejected_with_their_sqlstate() {
         for (bytes, sqlstate) in [
             (b"".to_vec(), None),
             (b"\0\0".to_vec(), None),
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancel_request_is_what_it_should_be() {
+    async fn cancel_requests_round_trip() {
         let request = cancel_request(&[0, 0, 0, 7, 1, 2, 3, 4]);
         let expected = FirstPacket::Cancel { pid: 7, key: Bytes::from_static(&[1, 2, 3, 4]) };
         assert_eq!(read_all(&request).await.unwrap(), expected);

@@ -10,7 +10,7 @@ use super::roles::Role;
 use crate::config::Config;
 use crate::wire::messages::Failure;
 
-/// Slots for clients, of which as many may be taken as is allowed at that moment: it can change.
+/// Client slots, with a limit that can change at run time.
 #[derive(Debug, Default)]
 pub(crate) struct Slots(Arc<AtomicUsize>);
 
@@ -28,7 +28,7 @@ impl Slots {
     }
 }
 
-/// A slot that is taken; dropped, it is free.
+/// An occupied slot, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Slot(Arc<AtomicUsize>);
 
@@ -50,7 +50,7 @@ struct ClientLimits {
 }
 
 impl ClientLimits {
-    /// A superuser is bound by no limit of PostgreSQL's.
+    /// Superusers are exempt from PostgreSQL's limits.
     fn of(config: &Config, role: Option<&Role>) -> Self {
         let limit = |limit: i32| usize::try_from(limit).ok();
         let bound = role.filter(|role| !role.is_superuser);
@@ -71,7 +71,7 @@ enum ReachedLimit {
 }
 
 impl ReachedLimit {
-    /// In PostgreSQL's words.
+    /// The error, with PostgreSQL's wording.
     fn failure(self, user: &str, database: &str) -> Failure {
         let message = match self {
             Self::Configured(_) | Self::Role => {
@@ -97,7 +97,7 @@ struct ConnectedClients {
 }
 
 impl ConnectedClients {
-    /// Counts one more, if there is room.
+    /// Counts a client if the limits allow it.
     fn enter(
         &mut self,
         user: &str,
@@ -133,15 +133,15 @@ impl ConnectedClients {
     }
 }
 
-/// Counts the clients of an agent; only logins and ends of sessions come here.
+/// Counts the clients of an agent. It is used only when a session starts or ends.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientCounts(Arc<Mutex<ConnectedClients>>);
 
 impl ClientCounts {
-    /// Takes a client in.
+    /// Admits a client.
     ///
     /// # Errors
-    /// There are too many of its role, or of its database.
+    /// The limit of its role or its database has been reached.
     pub(crate) fn enter(
         &self,
         config: &Config,
@@ -163,7 +163,7 @@ impl ClientCounts {
     }
 }
 
-/// A client's place among the clients of its agent, its role and its database; dropped, it is free.
+/// A client's slot in the limits of its agent, role and database. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct ClientSlot {
     counted: ClientCounts,
@@ -189,10 +189,9 @@ mod tests {
     const DATABASES: [&str; 2] = ["one", "two"];
 
     proptest! {
-        /// Whoever comes in found fewer than the limit, whoever is refused found the limit reached, and nothing is
-        /// left when all have gone.
+        /// A client is admitted exactly if it is below the limits, and no state remains when all clients have left.
         #[test]
-        fn no_more_come_in_than_may(
+        fn clients_are_admitted_exactly_up_to_the_role_and_database_limits(
             steps in proptest::collection::vec((0..3_usize, 0..2_usize, any::<bool>()), 0..200),
             configured in proptest::option::of(1..6_usize),
             role in proptest::option::of(0..6_usize),
@@ -234,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn as_many_are_given_as_there_may_be_now() {
+    fn slots_are_granted_up_to_the_current_limit() {
         let slots = Slots::default();
         let taken: Vec<_> = (0..3).map_while(|_| slots.take(2)).collect();
         assert_eq!((taken.len(), slots.taken()), (2, 2));
         let more = slots.take(3);
         assert!(more.is_some());
-        // Nobody is sent away when there may be fewer.
+        // Lowering the limit does not disconnect any client.
         assert!(slots.take(1).is_none());
         drop(taken);
         assert!(slots.take(1).is_none());

@@ -45,21 +45,21 @@ use pending_client::PendingClient;
 use revocation::RoleChecks;
 use role_lookup::Roles;
 
-/// What all workers of this agent know of the clients that come in.
+/// The admission state that all workers of this agent share.
 pub(crate) struct Admission {
-    /// What clients are shown; without it they are told that there is no TLS.
+    /// The certificate for clients; without it, TLS requests are declined.
     pub(crate) tls: Option<Certificates>,
     tls_required: bool,
     pub(crate) clients: Slots,
-    /// For connections that have not said yet who they are.
+    /// The slots for connections that have not sent a startup packet yet.
     pub(crate) startups: Slots,
     overflow: Overflow,
     cancels: Slots,
     counts: ClientCounts,
     failed_logins: audit::Limiter,
-    /// For trying and testing: who has the password that everybody knows is not asked for it.
+    /// Development mode: roles that have the default password are not asked for it.
     development: bool,
-    /// Makes up the salt of a role that does not exist, so that it looks like one that does.
+    /// Derives the salt of a nonexistent role, so that it resembles an existing role.
     mock_secret: [u8; 32],
 }
 
@@ -115,8 +115,8 @@ impl Acceptor {
     }
 }
 
-/// Finds out what a client wants and whether it may have it; `None` when that was all. `starting` is its place among
-/// those that have not said who they are.
+/// Reads and authorizes a client's request; `None` if no session results. `starting` is its slot among the connections
+/// that have not sent a startup packet.
 pub(crate) async fn come_in(
     acceptor: Rc<Acceptor>,
     endpoint: Endpoint,
@@ -172,7 +172,7 @@ pub(crate) async fn come_in(
     }
 }
 
-/// Lets in a client that has logged in at the former agent.
+/// Admits a client that logged in at the previous agent.
 pub(crate) fn move_in(
     acceptor: &Acceptor,
     io: Socket,
@@ -185,7 +185,7 @@ pub(crate) fn move_in(
     Some((Session::move_in(Rc::clone(worker), io, packed), slot))
 }
 
-/// Why a client does not become a session, and what it is told; empty when it has gone.
+/// Why a client is refused, and the response to send, which is empty if the client has disconnected.
 pub(crate) struct Refusal {
     pub(crate) why: RefusalReason,
     pub(crate) last: Bytes,
@@ -212,11 +212,11 @@ pub(crate) enum LoginOutcome {
     Operator(Box<Operator>),
 }
 
-/// Somebody who has come in to the console.
+/// A user of the admin console.
 pub(crate) struct Operator {
     pub(crate) io: Socket,
     pub(crate) entry: Rc<SessionEntry>,
-    /// May do more than look.
+    /// Whether the user may run commands that change state.
     pub(crate) may_change: bool,
     pub(crate) slot: Slot,
 }

@@ -23,7 +23,7 @@ pub(super) enum InitialRequest {
     Session(StartupPacket),
 }
 
-/// Finds out who a connection is from; `None` if it ends or begins with what is no header.
+/// Determines the client address; `None` if the connection closes or starts with an invalid header.
 pub(super) async fn identify(
     worker: &Worker,
     endpoint: Endpoint,
@@ -41,7 +41,7 @@ pub(super) async fn identify(
     }
 }
 
-/// Settles encryption and reads what the client wants; `None` if it was refused (and told so) or has gone.
+/// Negotiates encryption and reads the request; `None` if the client was refused (and notified) or disconnected.
 pub(super) async fn greet(
     acceptor: &Acceptor,
     endpoint: Endpoint,
@@ -98,7 +98,7 @@ async fn encrypt(
 }
 
 async fn refuse_startup(worker: &Worker, endpoint: Endpoint, client: Socket, error: &StartupError) {
-    // Whoever connects and goes without a word is a port probe, not worth a count.
+    // A connection that closes without sending anything is a port probe, and is not counted.
     let Some(sqlstate) = error.sqlstate() else { return };
     let failure = Failure {
         sqlstate,

@@ -12,10 +12,10 @@ use crate::servers::account::Account;
 use crate::session::worker::Worker;
 use crate::wire::messages::Failure;
 
-/// Whether the role may come in, and then whether it may do more than look.
+/// Checks that the role may use the console, and returns whether it may also change state.
 ///
 /// # Errors
-/// It may not.
+/// The role may not use the console.
 pub(crate) fn may_use_console(
     cluster: &Cluster,
     user: &str,
@@ -64,12 +64,12 @@ pub(crate) fn disabled(database: &str) -> Failure {
     }
 }
 
-/// Waits until a client may come in to a paused database that a server must be asked about first.
+/// Waits until a paused database is resumed, if the login needs a server connection.
 ///
 /// # Errors
-/// It took too long.
+/// The wait timed out.
 pub(crate) async fn wait_for_resume(worker: &Worker, account: &Account) -> Result<(), Refusal> {
-    // Before the limit of the whole login, so that the client is told why.
+    // Shorter than the login timeout, so that the client receives the reason.
     let patience = Duration::from_millis(worker.config().startup_timeout_ms / 2);
     tokio::time::timeout(patience, account.resumed()).await.map_err(|_| {
         let failure = Failure {

@@ -11,17 +11,16 @@ use crate::wire::event_loop::Tcp;
 
 /// The longest header of version 1, its line end included.
 const TEXT_MAX: usize = 107;
-/// What a header of version 2 has before its addresses, whose length is in the last two bytes.
+/// The fixed part of a version 2 header, whose last two bytes are the length of the addresses.
 const BINARY_HEAD: usize = 16;
-/// The longest rest of a header of version 2 that is read: addresses of unix sockets, and room for what load balancers
-/// add.
+/// The limit for the rest of a version 2 header: Unix socket addresses, plus room for load balancer extensions.
 const BINARY_MAX: usize = 4_096;
 
-/// Who a connection is from. What `balancers` say of it is believed, if they say anything; what others say is left in
-/// the stream, where it is no startup packet.
+/// The client address of a connection. An optional header from `balancers` is trusted. A header from any other source
+/// is left in the stream, where it is an invalid startup packet.
 ///
 /// # Errors
-/// The connection broke, or what a load balancer says is no header.
+/// The connection broke, or a load balancer sent an invalid header.
 pub(super) async fn client(
     stream: &mut Tcp,
     from: Option<SocketAddr>,
@@ -46,7 +45,7 @@ fn is_among(address: IpAddr, networks: &[IpNet]) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
-/// Reads a header of version 2; `None` if the load balancer speaks for itself, as its health checks do.
+/// Reads a version 2 header; `None` for the load balancer's own connections, such as health checks.
 async fn binary(stream: &mut Tcp) -> io::Result<Option<SocketAddr>> {
     let mut header = vec![0; BINARY_HEAD];
     stream.read_exact(&mut header).await?;

@@ -15,7 +15,7 @@ use crate::servers::trusted_login::ROLE_SERVICE;
 const SESSION_SETTINGS: [(&str, &str); 3] =
     [("search_path", "pg_catalog"), ("plan_cache_mode", "force_generic_plan"), ("jit", "off")];
 
-/// A role, as far as its login goes.
+/// The login attributes of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Role {
     /// `pg_authid.rolpassword`, unless it has expired.
@@ -26,7 +26,7 @@ pub(crate) struct Role {
     pub(crate) connections_max: i32,
     /// The database exists and the role may connect to it.
     pub(crate) may_connect: bool,
-    /// Which role it is, and the settings that its sessions in the database begin with, as text.
+    /// The role's identity and the initial settings of its sessions in the database, as text.
     pub(crate) defaults: String,
     /// `rolsuper`.
     pub(crate) is_superuser: bool,

@@ -18,8 +18,8 @@ const HANDSHAKE: u8 = 0x16;
 /// A client connection and the certificate that was presented to the client.
 pub(crate) type NegotiatedSocket = (Socket, Option<Arc<LoadedCertificate>>);
 
-/// A new connection, in TLS if the client begins with that instead of asking for it (`sslnegotiation=direct`); `None`
-/// if it is refused, which it is not told, as PostgreSQL does not.
+/// A new connection, encrypted if the client starts with a TLS handshake (`sslnegotiation=direct`). `None` if it is
+/// refused; as in PostgreSQL, no error is sent.
 pub(crate) async fn begin(
     acceptor: &Acceptor,
     endpoint: Endpoint,
@@ -30,7 +30,7 @@ pub(crate) async fn begin(
         return Some((Socket::Tcp(stream), None));
     }
     let (socket, shown) = encrypt(acceptor, endpoint, stream).await?;
-    // Else what is meant for another protocol could be sent here.
+    // Otherwise traffic for another protocol could be redirected here.
     let Socket::Tls(stream) = &socket else { return None };
     if stream.get_ref().1.alpn_protocol() == Some(tls::ALPN) {
         return Some((socket, shown));
@@ -41,7 +41,7 @@ pub(crate) async fn begin(
     None
 }
 
-/// Does the handshake of TLS; `None` if that fails.
+/// Performs the TLS handshake; `None` if it fails.
 pub(crate) async fn encrypt(
     acceptor: &Acceptor,
     endpoint: Endpoint,
@@ -62,10 +62,10 @@ pub(crate) async fn encrypt(
     None
 }
 
-/// Whether the client has shown the certificate that it needs to be this role, in PostgreSQL's words if not.
+/// Checks that the client has presented the certificate required for this role.
 ///
 /// # Errors
-/// It has not.
+/// The certificate is missing or does not match; the error has PostgreSQL's wording.
 pub(crate) fn check(config: &Config, client: &Socket, role: &str) -> Result<(), Failure> {
     let refused = |message: String, hint: &str| Err(Failure::new("28000", message, hint));
     match (config.client_certificates, client.certificate()) {
@@ -93,12 +93,12 @@ pub(crate) fn check(config: &Config, client: &Socket, role: &str) -> Result<(), 
     }
 }
 
-/// Whether the holder of a certificate for `name` may be `role`.
+/// Whether the holder of a certificate for `name` may log in as `role`.
 fn is_for(name: &str, role: &str, pairs: &[CertificateRole]) -> bool {
     name == role || pairs.iter().any(|pair| pair.certificate == name && pair.role == role)
 }
 
-/// The common name of a certificate's subject, if it has exactly one and that is a text.
+/// The common name of a certificate's subject, if it has exactly one and that is a string.
 fn common_name(certificate: &[u8]) -> Option<String> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let mut names = parsed.subject().iter_common_name();
@@ -107,7 +107,7 @@ fn common_name(certificate: &[u8]) -> Option<String> {
 }
 
 impl Socket {
-    /// The certificate that the client has shown, which was checked in the handshake.
+    /// The client's certificate, which was verified in the handshake.
     fn certificate(&self) -> Option<&[u8]> {
         match self {
             Self::Tcp(_) | Self::Unix(_) => None,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_names_one_role() {
+    fn the_common_name_is_extracted_only_if_it_is_valid() {
         assert_eq!(common_name(&certificate(&["ada"])).as_deref(), Some("ada"));
         assert_eq!(common_name(&certificate(&["Ada Ö"])).as_deref(), Some("Ada Ö"));
         for nobody in [&[][..], &[""], &["ada\0.evil"]] {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_for_its_own_role_and_those_it_is_paired_with() {
+    fn a_certificate_is_valid_for_its_own_role_and_mapped_roles() {
         let pair = |certificate: &str, role: &str| CertificateRole {
             certificate: certificate.to_owned(),
             role: role.to_owned(),

@@ -19,7 +19,7 @@ use crate::config::Endpoint;
 use crate::servers::account::Totals;
 use crate::servers::traffic::{BUCKETS, FlowCounts, Times, bound_seconds};
 
-/// Shows what goes on as metrics, at the moment of the scrape.
+/// Exposes the router's current state as metrics at scrape time.
 #[derive(Clone)]
 pub(crate) struct Collector {
     overview: Weak<Overview>,
@@ -88,7 +88,7 @@ impl collector::Collector for Collector {
     }
 }
 
-/// Writes them all.
+/// Encodes all metrics.
 fn encode(
     encoder: &mut DescriptorEncoder,
     overview: &Overview,

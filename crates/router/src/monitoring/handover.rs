@@ -9,17 +9,17 @@ use super::Handle;
 use crate::servers::workers::AdminCommand;
 use crate::wire::handover::{self, Clients};
 
-/// A transaction, or a login, that takes longer is a long one.
+/// A transaction or login that takes longer counts as long-running.
 const SHORT: Duration = Duration::from_millis(100);
-/// How long a moment without a long transaction is waited for.
+/// How long to wait for a time without long-running transactions.
 const CALM_WITHIN: Duration = Duration::from_secs(10);
-/// How long the transactions may take that are open then. The others rather wait than that one fails.
+/// How long the transactions that are then open may take. Delaying other clients is better than failing one.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
 
 impl Handle {
-    /// Takes each client out when its transaction has ended. Those that are out wait for the others, so it begins when
-    /// only short transactions are open.
+    /// Detaches each client when its transaction has ended. Detached clients wait for the others, so the handover
+    /// starts when only short transactions are open.
     pub async fn hand_over(&self) -> Clients {
         let (overview, asked) = (&self.overview, Instant::now());
         while asked.elapsed() < CALM_WITHIN
@@ -29,7 +29,7 @@ impl Handle {
         }
         overview.cluster.handover.begun.cancel();
         let (begun, admission) = (Instant::now(), &overview.admission);
-        // By its answer a worker has left its listeners.
+        // A worker has closed its listeners by the time it responds.
         overview.workers.look().await;
         while begun.elapsed() < ENDED_WITHIN {
             sleep(LOOKED_EVERY).await;
@@ -41,13 +41,13 @@ impl Handle {
         }
         if admission.clients.taken() > 0 {
             overview.workers.order(&AdminCommand::Kill(None)).await;
-            // They are told so.
+            // The remaining clients receive an error.
             sleep(SHORT).await;
         }
         overview.cluster.handover.take()
     }
 
-    /// Serves the clients that the former agent of this node has left, if it has.
+    /// Serves any clients that the previous agent of this node has handed over.
     pub fn take_over(&self, node: Uuid) {
         let workers = self.overview.workers.clone();
         tokio::task::spawn_blocking(move || {

@@ -28,7 +28,7 @@ mod handover;
 pub(crate) mod snapshot;
 pub mod stats;
 
-/// What there is to be seen of this agent's router.
+/// The observable state of this agent's router.
 pub(crate) struct Overview {
     pub(crate) reloader: Reloader,
     pub(crate) cluster: Arc<Cluster>,
@@ -37,9 +37,9 @@ pub(crate) struct Overview {
     pub(crate) admission: Arc<Admission>,
     /// Limits the audit entries of console users who may not change anything.
     denied_commands: synapsedb_cluster::audit::Limiter,
-    /// What each worker has said last of what goes on.
+    /// The latest snapshot of each worker.
     snapshots: Vec<Mutex<Snapshot>>,
-    /// The most clients that were seen at once, by endpoint.
+    /// The peak number of concurrent clients, by endpoint.
     most_clients: [AtomicU64; Endpoint::COUNT],
 }
 
@@ -63,7 +63,7 @@ impl Overview {
         }
     }
 
-    /// The configuration that is in force at this moment.
+    /// The active configuration.
     pub(crate) fn config(&self) -> Guard<Arc<Config>> {
         self.reloader.config.load()
     }
@@ -73,19 +73,19 @@ impl Overview {
         Capacity::of(&self.config()).clients
     }
 
-    /// What the workers have said last.
+    /// The latest snapshots of the workers.
     pub(crate) fn snapshots(&self) -> Vec<Snapshot> {
         let read = |slot: &Mutex<Snapshot>| slot.lock().clone();
         self.snapshots.iter().map(read).collect()
     }
 
-    /// What the workers say now.
+    /// Requests current snapshots from the workers.
     pub(crate) async fn look(&self) -> Vec<Snapshot> {
         self.workers.look().await;
         self.snapshots()
     }
 
-    /// A worker says what goes on.
+    /// Stores a worker's snapshot.
     pub(crate) fn publish(&self, worker: u16, snapshot: Snapshot) {
         let slot = &self.snapshots[usize::from(worker)];
         *slot.lock() = snapshot;
@@ -94,7 +94,7 @@ impl Overview {
         }
     }
 
-    /// Looks how many clients there are.
+    /// Samples the number of clients.
     fn note_most_clients(&self) {
         let mut clients = [0; Endpoint::COUNT];
         for slot in &self.snapshots {
@@ -108,7 +108,7 @@ impl Overview {
         }
     }
 
-    /// The most clients that were seen at once on an endpoint.
+    /// The peak number of concurrent clients on an endpoint.
     fn note_most(&self, endpoint: Endpoint, clients: u64) -> u64 {
         let most = &self.most_clients[endpoint as usize];
         most.fetch_max(clients, Ordering::Relaxed).max(clients)
@@ -155,12 +155,12 @@ impl Handle {
         self.split_listen
     }
 
-    /// No transaction of the write endpoints begins here for at most so long, or until [`Handle::let_writes_go`].
+    /// Holds new transactions of the write endpoints for at most this long, or until [`Handle::let_writes_go`].
     pub fn hold_writes(&self, holder: u64, at_most: Duration) {
         self.overview.cluster.write_pause.begin(holder, at_most);
     }
 
-    /// They begin again, if this one holds them up.
+    /// Resumes writes, if this caller is the one that holds them.
     pub fn let_writes_go(&self, holder: u64) {
         self.overview.cluster.write_pause.end(holder);
         self.overview.cluster.shard_pause.end(holder);
@@ -176,12 +176,12 @@ impl Handle {
         self.overview.workers.order(&AdminCommand::ShardUsers(database)).await
     }
 
-    /// How many transactions of the write endpoints are open on a node, of clients of this agent.
+    /// The number of open transactions of this agent's write endpoints on a node.
     pub async fn writing_at(&self, node: NodeId) -> u64 {
         self.overview.workers.order(&AdminCommand::Writing(node)).await
     }
 
-    /// The same of all endpoints.
+    /// The same for all endpoints.
     pub async fn working_at(&self, node: NodeId) -> u64 {
         self.overview.workers.order(&AdminCommand::Working(node)).await
     }
@@ -193,12 +193,12 @@ impl Handle {
         servers.filter(|server| server.node == node).map(|server| server.pid).collect()
     }
 
-    /// To which node writes may pass. None do until it is given.
+    /// The permit that determines to which node writes may be forwarded. None are forwarded until it is granted.
     pub fn permit(&self) -> &Permit {
         &self.overview.cluster.permit
     }
 
-    /// Whether writes are to go on when the lease cannot be renewed.
+    /// Whether writes continue when the lease cannot be renewed.
     pub fn writes_without_majority(&self) -> bool {
         self.overview.config().without_majority == WithoutMajority::Write
     }
@@ -208,7 +208,7 @@ impl Handle {
         self.overview.workers.outages.has(node)
     }
 
-    /// Whether a node's agent says that its server has ended or does not answer.
+    /// Whether a node's agent reports that its server has stopped or is unresponsive.
     pub fn server_has_failed(&self, node: NodeId) -> bool {
         self.overview.cluster.server_has_failed(node)
     }
@@ -224,12 +224,12 @@ impl Handle {
         self.overview.workers.deadlock_victims.withdraw(node, pid);
     }
 
-    /// Its sessions on servers.
+    /// The router's sessions on the servers.
     pub fn backends(&self) -> &Backends {
         &self.overview.workers.backends
     }
 
-    /// What goes on, as of at most a second ago.
+    /// The status, at most one second old.
     pub fn status(&self) -> api::Status {
         let overview = &self.overview;
         let snapshots = overview.snapshots();

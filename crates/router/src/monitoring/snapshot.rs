@@ -19,22 +19,22 @@ use crate::servers::session_entry::{Activity, Client, SessionEntry};
 use crate::servers::traffic::{FlowTotals, Times};
 use crate::session::worker::Worker;
 
-/// A worker at one moment.
+/// The state of a worker at one point in time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) sessions: Vec<SessionSnapshot>,
     pub(crate) accounts: Vec<AccountTotals>,
-    /// Prepared statements that are known.
+    /// The number of known prepared statements.
     pub(crate) statements: usize,
     pub(crate) flows: Vec<FlowTotals>,
     /// How long clients have waited for a server connection, by endpoint.
     pub(crate) waits: [Times; Endpoint::COUNT],
-    /// What operators hold back.
+    /// The pauses and blocks set by operators.
     pub(crate) holds: Holds,
 }
 
 impl Snapshot {
-    /// What goes on in the worker now.
+    /// Takes a snapshot of the worker.
     pub(crate) fn of(worker: &Worker) -> Self {
         let accounts = worker.servers.accounts();
         Self {
@@ -64,13 +64,13 @@ pub(crate) struct SessionSnapshot {
     pub(crate) is_writing: bool,
     /// How long it has waited for a server connection.
     pub(crate) waited: Duration,
-    /// How long ago it asked for one.
+    /// How long ago it requested a server connection.
     pub(crate) asked: Option<Duration>,
-    /// Prepared statements that it has by name.
+    /// The number of its named prepared statements.
     pub(crate) prepared: usize,
-    /// The server connection that it has is in no pool.
+    /// Its server connection is not part of a pool.
     pub(crate) dedicated: bool,
-    /// The server connection that it has.
+    /// Its server connection.
     pub(crate) server: Option<ServerSnapshot>,
     pub(crate) pin: Option<&'static str>,
     /// Channels that it listens to through a shared listener.
@@ -83,10 +83,10 @@ pub(crate) struct ServerSnapshot {
     pub(crate) node: NodeId,
     /// `host:port`, or the path of its socket.
     pub(crate) address: String,
-    /// The server's process id of it.
+    /// The process ID of its backend.
     pub(crate) pid: u32,
     pub(crate) since: SystemTime,
-    /// How long ago it was last given back.
+    /// How long ago it was last released.
     pub(crate) used: Option<Duration>,
     pub(crate) prepared: usize,
 }
@@ -118,13 +118,13 @@ impl SessionSnapshot {
     }
 }
 
-/// A role in a database: what its clients have done since the worker began, and its pools.
+/// A role in a database: its clients' totals since the worker started, and its pools.
 #[derive(Clone, Debug)]
 pub(crate) struct AccountTotals {
     pub(crate) user: String,
     pub(crate) database: String,
     pub(crate) totals: Totals,
-    /// What was counted lately, and for how long.
+    /// The counts and the duration of the last period.
     pub(crate) lately: (Duration, Totals),
     pub(crate) pools: Vec<PoolSnapshot>,
 }
@@ -160,7 +160,7 @@ impl AccountTotals {
 pub(crate) struct PoolSnapshot {
     pub(crate) node: NodeId,
     pub(crate) counts: Counts,
-    /// The connections that nobody has now.
+    /// The idle connections.
     pub(crate) idle: Vec<ServerSnapshot>,
     pub(crate) listener: Option<ListenerSnapshot>,
 }
@@ -194,7 +194,7 @@ pub(crate) fn endpoints(overview: &Overview, snapshots: &[Snapshot]) -> Vec<api:
     overview.config().endpoints().map(of).collect()
 }
 
-/// The pools of all workers, put together by role, database and node.
+/// The pools of all workers, aggregated by role, database and node.
 pub(crate) fn pools(snapshots: &[Snapshot]) -> Vec<api::Pool> {
     let mut pools: BTreeMap<(String, String, NodeId), api::Pool> = BTreeMap::new();
     for account in snapshots.iter().flat_map(|snapshot| &snapshot.accounts) {

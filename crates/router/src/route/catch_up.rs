@@ -16,9 +16,9 @@ use super::visibility::{self, PollError, Positions};
 use crate::config::Consistency;
 use crate::servers::dial::Address;
 
-/// So much earlier than all others the node that is preferred is asked.
+/// The preferred node is queried this much earlier than the others.
 const HEAD_START: Duration = Duration::from_millis(20);
-/// How many sessions of one worker wait at other nodes at once; the others wait for one of these.
+/// How many sessions of one worker can wait at other nodes concurrently; further sessions queue.
 pub(crate) const WAITS_MAX: usize = 24;
 
 /// The nodes on which a transaction may begin.
@@ -29,10 +29,10 @@ pub(crate) enum Placement {
     Only(Rc<Address>),
 }
 
-/// The node for a transaction that may not begin anywhere: the first that shows all that must be seen.
+/// The node for a transaction with visibility requirements: the first that has applied all required changes.
 ///
 /// # Errors
-/// None shows it within the time, or a member that must be heard says nothing.
+/// No node catches up in time, or a required member does not respond.
 pub(crate) async fn find(
     routes: &Rc<Routes>,
     reading: &ReadState,
@@ -96,11 +96,11 @@ pub(crate) async fn find(
 
 /// The commit positions that a transaction must see.
 struct RequiredPositions {
-    /// By the session's token.
+    /// The positions required by the session's token.
     token: VersionVector,
-    /// Where the session was, and what it can have seen there.
+    /// The session's previous node, and the positions that it can have seen there.
     left: Option<(NodeId, VersionVector)>,
-    /// Because somebody was told of it.
+    /// The commits that were acknowledged to any client.
     acknowledged: VersionVector,
 }
 
@@ -127,7 +127,7 @@ impl RequiredPositions {
         Ok(Self { token, left, acknowledged })
     }
 
-    /// As a node must show it. What was acknowledged there is visible there, and so is what was seen there.
+    /// The positions that a node must reach. Commits acknowledged or seen on that node are already visible there.
     fn at(&self, node: NodeId) -> VersionVector {
         let mut target = self.acknowledged.clone();
         target.remove(node);
@@ -139,7 +139,7 @@ impl RequiredPositions {
     }
 }
 
-/// Waits until a node shows all of the target.
+/// Waits until a node has reached the target positions.
 async fn wait_for_position(
     routes: &Routes,
     database: &str,

@@ -26,19 +26,19 @@ pub type Choice = Result<Vec<Target>, RouteError>;
 pub enum RouteError {
     /// The cluster has agreed on no primary yet.
     NoPrimary,
-    /// The primary has left the cluster, or has not said where its server is.
+    /// The primary has left the cluster, or has not reported its server address.
     PrimaryUnusable(NodeId),
-    /// No member is fit to read from; each with the reason.
+    /// No member is usable for reads; each is listed with the reason.
     NoneReady(Vec<(NodeId, ExclusionReason)>),
-    /// This node, which the session wants to read from and no other, is not fit for it.
+    /// The session requires this specific node, which is not usable for reads.
     NotReadable(NodeId),
     /// The same for the node that holds the replication slots.
     SlotNodeUnavailable(NodeId),
-    /// No ready node has all that the session must see (a token); each with what it lacks.
+    /// No ready node has reached the session's token; each is listed with what it lacks.
     Stale(String, Vec<(NodeId, String)>),
-    /// These members do not say what they have acknowledged; each with the reason.
+    /// These members did not report their acknowledged positions; each is listed with the reason.
     PositionsUnknown(Vec<(NodeId, PollError)>),
-    /// This agent hears less than half of the nodes: the others may have another primary.
+    /// This agent reaches fewer than half of the nodes, so the others may have another primary.
     NoMajority,
     /// The primary has not begun to take writes, or has not renewed its lease.
     NoLease(NodeId),
@@ -64,15 +64,15 @@ pub enum RouteError {
 pub enum ExclusionReason {
     /// Gossip has not seen it yet.
     Unseen,
-    /// It does not answer heartbeats.
+    /// It does not respond to heartbeats.
     Suspect,
     /// It is down.
     Down,
     /// It has left.
     Left,
-    /// Its agent lives, its PostgreSQL server takes no sessions.
+    /// Its agent is running, but its PostgreSQL server does not accept sessions.
     ServerNotReady,
-    /// It has not said where its server is.
+    /// It has not reported its server address.
     NoAddress,
     /// An operator has fenced it.
     Fenced,
@@ -144,7 +144,7 @@ impl fmt::Display for RouteError {
 
 impl std::error::Error for RouteError {}
 
-/// The nodes with what is said of each.
+/// Formats the nodes, each with its reason.
 fn each(f: &mut fmt::Formatter<'_>, nodes: &[(NodeId, impl fmt::Display)]) -> fmt::Result {
     let mut between = ": ";
     for (node, what) in nodes {
@@ -156,8 +156,8 @@ fn each(f: &mut fmt::Formatter<'_>, nodes: &[(NodeId, impl fmt::Display)]) -> fm
 
 /// The nodes that may serve a transaction on `endpoint`, the nearest first.
 ///
-/// Writes go to the primary that the cluster has agreed on and to nobody else, whatever gossip believes of it. Reads
-/// go to any ready node: `own` comes first, then the lowest number.
+/// Writes go only to the primary in the cluster state, regardless of its gossip state. Reads go to any ready node:
+/// `own` first, then the lowest ID.
 pub fn choose(endpoint: Endpoint, state: &ClusterState, view: &View, own: NodeId) -> Choice {
     match endpoint {
         Endpoint::Write | Endpoint::Split => choose_primary(state),
@@ -165,8 +165,8 @@ pub fn choose(endpoint: Endpoint, state: &ClusterState, view: &View, own: NodeId
     }
 }
 
-/// The nodes of `targets` that show what is older than `lag_max_ms`, with how old it is: they are not read from while
-/// another one is nearer. If all are so far behind, none is in it; 0 stands for no bound.
+/// The nodes of `targets` whose lag exceeds `lag_max_ms`, each with its lag. They are excluded from reads. The result
+/// is empty if all nodes exceed the limit; 0 means no limit.
 pub fn behind(targets: &[Target], view: &View, lag_max_ms: u64) -> Vec<(NodeId, u64)> {
     lagging(targets, lag_max_ms, |node| {
         let facts = view.members.get(&node).and_then(|member| member.facts.as_ref());
@@ -198,8 +198,8 @@ pub fn unfit(
         .map_or(Some(ExclusionReason::Left), |member| fitness(node, member, state, view, own).err())
 }
 
-/// Whether `own` hears a majority of the members, none of them longer ago than `age_max_ms`. Of two nodes neither would
-/// be one without the other, so there it does not matter.
+/// Whether `own` has received heartbeats from a majority of the members within `age_max_ms`. This does not apply to
+/// two-node clusters, where neither node alone is a majority.
 pub fn hears_majority(state: &ClusterState, view: &View, own: NodeId, age_max_ms: u64) -> bool {
     let hears = |node: &NodeId| {
         let member = view.members.get(node);
@@ -262,7 +262,7 @@ fn fitness(
     }
     let seen = view.members.get(&node).ok_or(ExclusionReason::Unseen)?;
     if node != own {
-        // What gossip believes of this very agent says nothing: it runs, or nobody would ask.
+        // The gossip state of the local agent is irrelevant: it is evidently running.
         match seen.state {
             MemberState::Alive => {}
             MemberState::Suspect => return Err(ExclusionReason::Suspect),
@@ -298,7 +298,7 @@ mod tests {
     type Case = ([GossipStatus; 3], u16, &'static [u16]);
 
     #[test]
-    fn reads_go_to_ready_nodes_own_first() {
+    fn reads_go_to_ready_nodes_and_prefer_the_local_node() {
         use GossipStatus::{Down, Missing, NotReady, Ready, Suspect};
         let table: &[Case] = &[
             ([Ready, Ready, Ready], 1, &[1, 2, 3]),
@@ -306,7 +306,7 @@ mod tests {
             ([Ready, Suspect, Ready], 3, &[3, 1]),
             ([Ready, Down, NotReady], 3, &[1]),
             ([Missing, Ready, Missing], 1, &[2]),
-            // Gossip may believe this agent suspect: it runs nevertheless.
+            // Gossip may suspect the local agent, which is running nevertheless.
             ([Suspect, Ready, Ready], 1, &[1, 2, 3]),
             ([NotReady, NotReady, Down], 1, &[]),
             ([Missing, Missing, Missing], 1, &[]),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn never_all_nodes_are_too_far_behind() {
+    fn lagging_nodes_are_excluded_unless_all_nodes_lag() {
         // The lags of nodes 1 to 3 → those that are not read from, with a bound of 100 ms.
         for (lags, expected) in [
             ([0, 0, 0], &[] as &[u16]),
@@ -363,13 +363,13 @@ mod tests {
             let nodes: Vec<u16> = found.iter().map(|(node, _)| node.get()).collect();
             assert_eq!(nodes, expected, "{lags:?}");
             assert!(behind(&targets, &view, 0).is_empty());
-            // One that is not ready is no reason to read from none.
+            // An unready node does not cause the remaining nodes to be excluded.
             assert!(behind(&targets[..1], &view, 100).is_empty());
         }
     }
 
     #[test]
-    fn the_reason_names_every_node() {
+    fn the_routing_error_gives_a_reason_for_every_node() {
         let seen = view(&[GossipStatus::NotReady, GossipStatus::Suspect]);
         let choice = choose(Endpoint::Read, &state(2, None), &seen, node(1));
         let Err(why) = choice else { panic!("{choice:?}") };

@@ -25,19 +25,19 @@ use crate::wire::handover::Handover;
 /// The PostgreSQL server of this agent's node.
 #[derive(Clone, Debug)]
 pub struct LocalServer {
-    /// How the agent's superuser reaches it.
+    /// The connection parameters of the agent's superuser.
     pub control: synapsedb_pg::Config,
-    /// The file of its unix socket, by which clients' sessions reach it.
+    /// The path of its Unix socket, through which client sessions connect.
     pub socket: Option<PathBuf>,
-    /// The role that may not come through the router.
+    /// The role that may not connect through the router.
     pub reserved: Option<String>,
-    /// The role that may do everything on the console, though it is no superuser: the owner of the cluster's database.
+    /// The role with full console privileges although it is not a superuser: the owner of the cluster's database.
     pub admin: Option<String>,
 }
 
 impl LocalServer {
-    /// Of the component that runs or watches the server. A managed one is reached by its unix socket, and then the
-    /// agent's superuser, who is kept out by pg_hba.conf on every other way, must not come in.
+    /// Takes the component that runs or monitors the server. A managed server is reached through its Unix socket, so
+    /// the router must reject the agent's superuser, which pg_hba.conf rejects on every other path.
     pub fn new(postgres: &postgres::Handle) -> Self {
         let (control, admin) = (postgres.local(), Some(postgres.role().to_owned()));
         match postgres.mode() {
@@ -52,13 +52,13 @@ impl LocalServer {
     }
 }
 
-/// What is known of the cluster, and the ways to the other agents.
+/// The known state of the cluster, and the connections to the other agents.
 pub(crate) struct Cluster {
     /// This agent's node.
     pub(crate) own: NodeId,
-    /// What the cluster has agreed on.
+    /// The cluster state.
     pub(crate) state: watch::Receiver<Arc<ClusterState>>,
-    /// What gossip sees.
+    /// The gossip view.
     pub(crate) view: watch::Receiver<Arc<gossip::View>>,
     pub(crate) local: Option<LocalServer>,
     pub(crate) raft: Option<synapsedb_cluster::raft::Handle>,
@@ -148,13 +148,13 @@ impl Cluster {
             .is_some_and(|map| map.is_owner(node))
     }
 
-    /// Whether the lease lets the writes of a database pass to a node.
+    /// Whether the lease permits forwarding the writes of a database to a node.
     pub(crate) fn may_write_at(&self, database: &str, node: NodeId) -> bool {
         self.permit.allows(node)
             || self.permit.covers_owners() && self.is_owner(&self.state.borrow(), database, node)
     }
 
-    /// Whether a node's agent says that its server has ended or does not answer.
+    /// Whether a node's agent reports that its server has stopped or is unresponsive.
     pub(crate) fn server_has_failed(&self, node: NodeId) -> bool {
         let fault =
             self.view.borrow().members.get(&node).and_then(|member| member.facts.as_ref()?.fault);

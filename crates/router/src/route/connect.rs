@@ -19,9 +19,9 @@ use crate::wire::messages::Failure;
 /// Why no server connection was obtained.
 #[derive(Debug)]
 pub(crate) enum ConnectFailure {
-    /// There is no node to go to.
+    /// No node is available.
     Nobody(RouteError),
-    /// The last one that was tried.
+    /// The error from the last node that was tried.
     Connect(NodeId, ConnectError),
     /// Its connections were all in use.
     Busy { waited: Duration, size: usize },
@@ -32,13 +32,13 @@ pub(crate) enum ConnectFailure {
 /// Who needs a server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
-    /// Somebody who comes in: not while the agent stops.
+    /// A new client, which is refused while the agent stops.
     Newcomer,
-    /// A session for what its client has sent already: that is still served.
+    /// An existing session, whose already received requests are still served.
     Session,
 }
 
-/// Tries nodes with `attempt` until one serves, or the endpoint's patience ends.
+/// Tries nodes with `attempt` until one succeeds, or the endpoint's timeout expires.
 ///
 /// # Errors
 /// [`ConnectFailure`], of the last attempt.
@@ -111,7 +111,7 @@ pub(crate) async fn reach<T>(
     }
 }
 
-/// Until when somebody is still served while the agent stops.
+/// Until when a requester is still served while the agent stops.
 fn last_moment(routes: &Routes, requester: Requester) -> Result<Instant, ConnectFailure> {
     match requester {
         Requester::Newcomer => Err(ConnectFailure::Nobody(RouteError::Draining)),
@@ -133,7 +133,7 @@ impl ConnectFailure {
         }
     }
 
-    /// What the client is told.
+    /// The error for the client.
     pub(crate) fn failure(&self, endpoint: Endpoint) -> Failure {
         if let Self::Connect(node, ConnectError::Refused { sqlstate, .. }) = self
             && sqlstate == "28P01"
@@ -209,7 +209,7 @@ impl ConnectFailure {
     }
 }
 
-/// The client has proved to know the password as it is on this agent's server, and that is not the other's.
+/// The client authenticated against the local server's verifier, but the other server has a different one.
 pub(crate) fn other_verifier(node: NodeId) -> Failure {
     Failure {
         sqlstate: "28P01",

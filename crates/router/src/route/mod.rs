@@ -41,7 +41,7 @@ pub(crate) mod token;
 pub(crate) mod visibility;
 pub(crate) mod write_pause;
 
-/// A node that was not heard for so long counts as silent.
+/// A node without a heartbeat for this long counts as silent.
 const HEARD_WITHIN_MS: u64 = 500;
 /// How long sessions stay in another zone after the local zone was too far behind for a read. Each attempt to return
 /// delays a transaction.
@@ -102,7 +102,7 @@ impl Routes {
         routes
     }
 
-    /// Where transactions may go at this moment.
+    /// The current routing table.
     pub(crate) fn addresses(&self) -> Vec<Rc<Address>> {
         let table = self.table.borrow();
         let mut addresses: Vec<Rc<Address>> =
@@ -115,10 +115,10 @@ impl Routes {
         addresses
     }
 
-    /// The node for a transaction that begins now. A session stays where it has read before, if that may be; others
-    /// go to the node with the fewest transactions of this worker, and on a tie to that with the fewest sessions. The
-    /// agent's own is nearer: another one must have less than half as many. Nodes in other zones are used only
-    /// while no node in the agent's zone is usable.
+    /// The node for a new transaction. A session stays on the node where it last read, if possible. Others go to the
+    /// node with the fewest transactions of this worker, and on a tie the fewest sessions. The local node is preferred
+    /// unless another has less than half as many. Nodes in other zones are used only while no node in the agent's zone
+    /// is usable.
     pub(crate) fn pick(
         &self,
         endpoint: Endpoint,
@@ -157,7 +157,7 @@ impl Routes {
             && !reading.leaves
             && !reading.roams
             && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_sound)
-            // What it listens to is heard there and nowhere else.
+            // The session's notifications arrive only on that node.
             && (reading.listens || !(lags(home) || home.is_remote && can_return_to_zone()))
             && self.servers.passage(home.address.node) == BreakerState::Closed
         {
@@ -202,12 +202,12 @@ impl Routes {
         }
     }
 
-    /// The nodes that are not read from since they are too far behind, each with by how many milliseconds.
+    /// The nodes that are excluded from reads because of replication lag, each with its lag in milliseconds.
     pub(crate) fn behind(&self, database: &str) -> Vec<(NodeId, u64)> {
         self.table.borrow().lagging.of(database).to_vec()
     }
 
-    /// The other nodes that may be read from and whose breaker is closed, the one with the least to do first.
+    /// The other readable nodes whose breaker is closed, least loaded first.
     pub(crate) fn readers_but(&self, node: NodeId, database: &str) -> Vec<Rc<Address>> {
         let table = self.table.borrow();
         let Ok(readers) = &table.readers else { return Vec::new() };
@@ -287,7 +287,7 @@ impl Routes {
         self.cluster.write_pause.is_on() && !reading.finishes_prepared
     }
 
-    /// Whether a node's agent answers, as far as gossip knows.
+    /// Whether a node's agent is responsive according to gossip.
     pub(crate) fn answers(&self, node: NodeId) -> bool {
         let view = self.cluster.view.borrow();
         let member = view.members.get(&node);
@@ -299,7 +299,7 @@ impl Routes {
             })
     }
 
-    /// Whether a node's agent is silent, or says that of its server.
+    /// Whether a node's agent is unresponsive, or reports that its server is.
     pub(crate) fn has_failed(&self, node: NodeId) -> bool {
         !self.answers(node) || self.cluster.server_has_failed(node)
     }
@@ -314,7 +314,7 @@ impl Routes {
         }
     }
 
-    /// Returns when a node is silent and another one takes the writes: nothing is gained by waiting for it any longer.
+    /// Returns when a node is unresponsive and another node takes the writes, so that further waiting is pointless.
     pub(crate) async fn given_up(&self, node: NodeId) {
         let (mut view, mut permit) = (self.cluster.view.clone(), self.cluster.permit.watch());
         loop {
@@ -329,8 +329,8 @@ impl Routes {
         }
     }
 
-    /// Waits for a connection to a node, no longer than it is the one for this endpoint: one that has failed answers
-    /// late or never.
+    /// Waits for a connection to a node only while the node serves this endpoint, because a failed node responds late
+    /// or never.
     pub(crate) async fn while_it_serves<T>(
         &self,
         endpoint: Endpoint,
@@ -358,12 +358,12 @@ impl Routes {
         }
     }
 
-    /// Works out anew where transactions may go.
+    /// Recomputes the routing table.
     pub(crate) fn reroute(&self) {
         let cluster = &self.cluster;
         let state = Arc::clone(&cluster.state.borrow());
         let view = Arc::clone(&cluster.view.borrow());
-        // Pools are found by the very address.
+        // Pools are looked up by this exact address.
         let known = RefCell::new(self.addresses());
         let address = |target: &Target| {
             let local = cluster.local.as_ref().filter(|_| target.node == cluster.own);

@@ -10,10 +10,10 @@ use tokio::sync::watch;
 const NODE_BITS: u32 = 16;
 /// The highest of those bits: the permit also covers the shard owners.
 const OWNERS: u16 = 1 << 15;
-/// Any node, for ever.
+/// Any node, without expiry.
 const UNLIMITED: u64 = u64::MAX;
 
-/// Shared by the workers of an agent. It ends by the clock, also while the rest of the agent stands still.
+/// Shared by the workers of an agent. It expires by the clock, even while the rest of the agent is stalled.
 #[derive(Clone, Debug, Default)]
 pub struct Permit {
     packed: Arc<AtomicU64>,
@@ -22,22 +22,22 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// An instant that never comes.
+    /// A time that is never reached.
     pub const NEVER_MS: u64 = u64::MAX >> NODE_BITS;
 
-    /// The clock of leases. It is never set, and goes on while the machine is suspended.
+    /// The clock for leases. It is monotonic, and keeps running while the host is suspended.
     pub fn now_ms() -> u64 {
         synapsedb_cluster::runtime::tick::lease_clock_ms()
     }
 
-    /// Whether writes may pass to a node now.
+    /// Whether writes may be forwarded to a node now.
     pub fn allows(&self, node: NodeId) -> bool {
         let packed = self.packed.load(Ordering::Acquire);
         packed == UNLIMITED
             || packed as u16 & !OWNERS == node.get() && Self::now_ms() < packed >> NODE_BITS
     }
 
-    /// Whether writes may pass to the shard owners now.
+    /// Whether writes may be forwarded to the shard owners now.
     pub(crate) fn covers_owners(&self) -> bool {
         let packed = self.packed.load(Ordering::Acquire);
         packed as u16 & OWNERS != 0 && Self::now_ms() < packed >> NODE_BITS
@@ -53,7 +53,7 @@ impl Permit {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// They may to this node, until then.
+    /// Permits writes to this node until the given time.
     pub fn give(&self, node: NodeId, until_ms: u64) {
         self.store(node.get(), until_ms, self.allows(node));
     }
@@ -70,17 +70,17 @@ impl Permit {
         }
     }
 
-    /// They may to whichever node is the primary: for clusters without leases.
+    /// Permits writes to whichever node is the primary, for clusters without leases.
     pub fn give_unlimited(&self) {
         self.packed.store(UNLIMITED, Ordering::Release);
     }
 
-    /// They may not any more.
+    /// Revokes the permit.
     pub fn revoke(&self) {
         self.packed.store(0, Ordering::Release);
     }
 
-    /// Changes when writes that wait may be able to go on.
+    /// Changes when waiting writes may be able to continue.
     pub fn watch(&self) -> watch::Receiver<()> {
         self.begun.subscribe()
     }

@@ -19,7 +19,7 @@ use super::token::ReadState;
 use super::visibility::{PollError, Positions, are_sufficient};
 use crate::config::Consistency;
 
-/// A member whose heartbeats have stopped gets only this part of the time for an answer.
+/// A member whose heartbeats have stopped gets only this fraction of the timeout to respond.
 const SILENT_PART: u32 = 20;
 
 /// A worker's running pollers, by database and member.
@@ -116,7 +116,7 @@ async fn request_position(
     }
 }
 
-/// Why it is of no use to ask a member.
+/// The reason, if any, why querying a member is pointless.
 pub(crate) fn away(cluster: &Cluster, node: NodeId) -> Option<PollError> {
     if node == cluster.own {
         return None;

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_version_from_before_the_end_of_a_promise_is_returned_again() {
+    fn versions_issued_before_a_promise_expires_are_never_reused() {
         let schema = SchemaVersion::default();
         let mut versions = BTreeSet::from([schema.relations()]);
         schema.promise(u64::MAX);

@@ -8,7 +8,7 @@ use synapsedb_core::version::VersionVector;
 
 use crate::config::Consistency;
 
-/// In a token: as far as the origin is when it is asked. So it stands for a write whose place is not known.
+/// In a token, the origin's position at the time it is queried. It represents a write whose LSN is unknown.
 pub(crate) const ALL: Lsn = Lsn(u64::MAX);
 
 /// The session state that determines where a session may read.
@@ -17,21 +17,21 @@ pub(crate) struct ReadState {
     /// The database to which the positions refer.
     pub(crate) database: String,
     pub(crate) consistency: Consistency,
-    /// The node of its last transaction: what it has seen, it has seen there.
+    /// The node of its last transaction, on which it has seen all its data.
     pub(crate) home: Option<NodeId>,
-    /// What it must see: of each origin everything up to an LSN.
+    /// The position of each origin that the session must see.
     pub(crate) token: VersionVector,
-    /// Its home shows all of the token.
+    /// Its home node has reached the token.
     pub(crate) settled: bool,
-    /// It goes elsewhere if it can: its home has just been lost.
+    /// It prefers another node, because its home node has just been lost.
     pub(crate) leaves: bool,
-    /// It listens on its home, and stays there for that.
+    /// It listens on its home node, and therefore stays there.
     pub(crate) listens: bool,
-    /// It has written at its home, or may have, and reads wherever there is the least to do.
+    /// It has written, or may have, on its home node, and reads from the least loaded node.
     pub(crate) roams: bool,
     /// It reads from this node and no other.
     pub(crate) only: Option<NodeId>,
-    /// The transaction that begins reads nothing: it may begin anywhere, and shows nothing.
+    /// The new transaction reads no data, so it may start on any node and affects no position.
     pub(crate) excused: bool,
     /// The request finishes a prepared transaction, so a switchover does not hold it.
     pub(crate) finishes_prepared: bool,
@@ -40,7 +40,7 @@ pub(crate) struct ReadState {
 }
 
 impl ReadState {
-    /// Whether a transaction on the node must wait until it is known that the node shows what it must.
+    /// Whether a transaction on the node must wait until the node is known to have the required changes.
     pub(crate) fn must_settle(&self, node: NodeId) -> bool {
         if self.excused {
             return false;
@@ -55,16 +55,16 @@ impl ReadState {
         }
     }
 
-    /// It has written on a node, at some place before `lsn`, or nobody knows where.
+    /// Records a write on a node before `lsn`, or at an unknown position.
     pub(crate) fn has_written(&mut self, node: NodeId, lsn: Option<Lsn>) {
         if self.token.get(node) == ALL {
-            // What is known now lies behind what was not.
+            // The known position is later than the earlier unknown one.
             self.token.remove(node);
         }
         self.token.advance(node, lsn.unwrap_or(ALL));
     }
 
-    /// What it must see is more than before.
+    /// Advances the positions that the session must see.
     pub(crate) fn must_see(&mut self, token: &VersionVector) {
         self.token.merge(token);
         self.settled = false;
@@ -81,7 +81,7 @@ pub(crate) fn to_text(token: &VersionVector) -> String {
     text
 }
 
-/// Reads a token; `None` when it is none.
+/// Parses a token; `None` if it is invalid.
 pub(crate) fn from_text(text: &str) -> Option<VersionVector> {
     let mut token = VersionVector::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -98,7 +98,7 @@ mod tests {
     use crate::testing::node;
 
     #[test]
-    fn tokens_are_read_as_they_are_written() {
+    fn tokens_round_trip_and_invalid_tokens_are_rejected() {
         for text in ["", "1=0/16B3748", "1=0/10,3=1/2000028"] {
             assert_eq!(to_text(&from_text(text).unwrap()), text);
         }
@@ -109,11 +109,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_is_known_to_show_enough_is_used_at_once() {
+    fn a_node_is_used_without_a_check_only_if_it_is_known_to_be_current() {
         use Consistency::{Eventual, Global, Session};
         let token = |text| from_text(text).unwrap();
         for (consistency, home, text, settled, here, elsewhere) in [
-            // Nothing seen and nothing to see.
+            // No previous reads and an empty token.
             (Session, None, "", false, false, false),
             (Session, Some(1), "", true, false, true),
             (Session, Some(1), "", false, false, true),

@@ -12,7 +12,7 @@ use synapsedb_core::version::VersionVector;
 use super::token::{ALL, ReadState};
 use crate::config::Consistency;
 
-/// What the members said when they were asked together, or why one said nothing.
+/// The members' responses to one round of queries, or the reason for each missing response.
 pub(crate) type Positions = BTreeMap<NodeId, Result<Position, PollError>>;
 
 /// Why the position of a member is unknown. Each text follows "node N".
@@ -38,17 +38,17 @@ pub(crate) enum PollError {
 pub(crate) fn writers(state: &ClusterState) -> Vec<NodeId> {
     let may_write = |status: MemberStatus| match status {
         MemberStatus::Active | MemberStatus::Leaving => true,
-        // Its data is a copy that is being made: nobody is sent there.
+        // Its data is still being copied, so no client is routed to it.
         MemberStatus::Joining | MemberStatus::Removed => false,
     };
     let members = state.members.iter().filter(|(_, member)| may_write(member.status));
     members.map(|(node, _)| *node).collect()
 }
 
-/// All that was acknowledged to anybody before the members were asked.
+/// All commits that were acknowledged to any client before the members were queried.
 ///
 /// # Errors
-/// Those that said nothing: nobody else knows what they have acknowledged.
+/// The members that did not respond. No other node knows what they have acknowledged.
 pub(crate) fn everything(
     writers: &[NodeId],
     positions: &Positions,
@@ -56,7 +56,7 @@ pub(crate) fn everything(
     let (mut all, mut silent) = (VersionVector::new(), Vec::new());
     for (node, answer) in positions {
         match answer {
-            // Also of one that joins: the others may know already that it takes part.
+            // This includes a joining node, which other routers may already consider active.
             Ok(position) => {
                 all.advance(*node, position.published);
             }
@@ -84,11 +84,11 @@ pub(crate) fn are_sufficient(reading: &ReadState, positions: &Positions) -> bool
             .all(|(origin, lsn)| has_responded(origin) || is_received(origin, lsn))
 }
 
-/// What a session can have seen on a node before the members were asked.
+/// The positions that a session can have seen on a node before the members were queried.
 ///
-/// When the node itself answers that is exact. Otherwise it had seen no more of each other origin than that origin has
-/// committed by now, and, of its own commits and those of an origin that is silent too, what others have received is
-/// all that can be seen again.
+/// The result is exact if the node itself responds. Otherwise the bound for each responding origin is its current
+/// commit position. For the node's own commits, and those of other unresponsive origins, only what the responding
+/// members have received can be seen again.
 pub(crate) fn seen_at(home: NodeId, positions: &Positions) -> VersionVector {
     if let Some(Ok(position)) = positions.get(&home) {
         let mut seen = position.applied.clone();
@@ -103,15 +103,14 @@ pub(crate) fn seen_at(home: NodeId, positions: &Positions) -> VersionVector {
     seen
 }
 
-/// What somebody who answers has of an origin.
+/// The highest position of an origin that a responding member has received.
 fn received(origin: NodeId, positions: &Positions) -> Lsn {
     let answers = positions.values().filter_map(|answer| answer.as_ref().ok());
     answers.map(|position| position.received.get(origin)).max().unwrap_or_default()
 }
 
-/// A token in commit LSNs: one of its LSNs may lie behind the last commit in front of it, which nothing will ever be
-/// applied up to. An LSN that its origin has not reached, or of which nobody knows whether a commit is in front of it
-/// that is lost, stays as it is.
+/// Rounds a token to commit LSNs, because apply never reaches an LSN beyond the last commit. An LSN is unchanged if its
+/// origin has not reached it, or if a lost commit may precede it.
 pub(crate) fn in_commits(
     token: &VersionVector,
     positions: &Positions,
@@ -124,8 +123,8 @@ pub(crate) fn in_commits(
     token.iter().map(commit).collect()
 }
 
-/// A commit of the origin that is not before the last one in front of `lsn`: as the origin says, or those who have
-/// received its WAL beyond there, or its last heartbeats.
+/// A commit of the origin at or after the last commit before `lsn`, according to the origin, the members that have
+/// received its WAL beyond `lsn`, or its last heartbeats.
 fn last_commit(origin: NodeId, lsn: Lsn, positions: &Positions, view: &View) -> Option<Lsn> {
     if let Some(Ok(position)) = positions.get(&origin) {
         return (position.read >= lsn || lsn == ALL).then_some(position.published);
@@ -168,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_have_acknowledged_must_be_heard() {
+    fn every_member_that_may_have_acknowledged_a_commit_must_respond() {
         let mut state = state(4, None);
         state.members.get_mut(&node(2)).unwrap().status = MemberStatus::Leaving;
         state.members.get_mut(&node(3)).unwrap().status = MemberStatus::Joining;
@@ -176,7 +175,7 @@ mod tests {
         assert_eq!(writers(&state), [node(1), node(2)]);
         let both = reported(vec![at(12, 10, &[]), at(25, 20, &[])]);
         assert_eq!(everything(&writers(&state), &both).unwrap(), vector(&[(1, 10), (2, 20)]));
-        // One that joins is heard if it says something.
+        // A joining node counts if it responds.
         for (joining, expected) in [(at(35, 30, &[]), 30), (silent(), 0)] {
             let three = reported(vec![at(12, 10, &[]), at(25, 20, &[]), joining]);
             assert_eq!(everything(&writers(&state), &three).unwrap().get(node(3)).0, expected);
@@ -189,31 +188,31 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_answers_says_what_was_seen_there() {
+    fn a_responding_node_reports_its_own_visible_positions() {
         let positions =
             reported(vec![at(12, 10, &[(2, 5), (3, 6)]), at(22, 20, &[(1, 9)]), silent()]);
         assert_eq!(seen_at(node(1), &positions), vector(&[(1, 10), (2, 5), (3, 6)]));
     }
 
     #[test]
-    fn of_a_silent_node_the_others_tell_what_can_have_been_seen_there() {
+    fn visible_positions_of_an_unresponsive_node_are_bounded_by_its_peers() {
         let positions = reported(vec![
             silent(),
             at(22, 20, &[(1, 9), (3, 4)]),
             at(33, 30, &[(1, 11), (2, 15)]),
             silent(),
         ]);
-        // Of node 1 what node 3 has received, of node 4 nothing, of the others all that they have.
+        // For node 1, what node 3 has received; for node 4, nothing; for the others, all their commits.
         assert_eq!(seen_at(node(1), &positions), vector(&[(1, 11), (2, 20), (3, 30)]));
     }
 
     #[test]
-    fn what_lies_behind_the_last_commit_is_not_waited_for() {
+    fn wal_after_the_last_commit_is_not_awaited() {
         for (lsn, read, published, expected) in [
             (100, 100, 80, 80),
             (100, 120, 90, 90),
             (100, 120, 110, 100),
-            // The origin has not come so far: an LSN of another life, or one that was made up.
+            // The origin has not reached this LSN, which is from another incarnation or was forged.
             (100, 99, 80, 100),
         ] {
             let positions = reported(vec![at(read, published, &[])]);
@@ -223,14 +222,14 @@ mod tests {
     }
 
     #[test]
-    fn of_a_silent_origin_others_know_how_far_its_commits_go() {
+    fn the_last_commit_of_an_unresponsive_origin_is_derived_from_its_peers() {
         let received = |commit: u64, end: u64| {
             let (received, received_ends) = (vector(&[(1, commit)]), vector(&[(1, end)]));
             Ok(Position { received, received_ends, ..Position::default() })
         };
         let token = vector(&[(1, 100)]);
         for (answers, expected) in [
-            // Nobody has received so far: there may be a commit that is lost.
+            // No member has received this far, so a commit may have been lost.
             (vec![silent(), silent()], 100),
             (vec![silent(), received(80, 99)], 100),
             (vec![silent(), received(80, 100)], 80),
@@ -240,7 +239,7 @@ mod tests {
             let found = in_commits(&token, &reported(answers), &View::default());
             assert_eq!(found, vector(&[(1, expected)]));
         }
-        // A write whose place is not known: only its origin can say that all of it is there.
+        // For a write with an unknown LSN, only its origin can confirm that it has been received.
         let unknown = [(node(1), ALL)].into_iter().collect();
         let heard = reported(vec![at(12, 10, &[]), silent()]);
         assert_eq!(in_commits(&unknown, &heard, &View::default()), vector(&[(1, 10)]));
@@ -255,7 +254,7 @@ mod tests {
         }
     }
 
-    /// A cluster at one moment: what each node has committed, and how much each other has received and applied of it.
+    /// A snapshot of a cluster: each node's commits, and how much of them each other node has received and applied.
     #[derive(Clone, Debug)]
     struct World {
         committed: Vec<u64>,
@@ -315,9 +314,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever was applied at the old node is in what must be seen, but for what nobody who answers has.
+        /// The required positions include everything applied on the old node, except what no responding member has.
         #[test]
-        fn a_session_that_moves_sees_again_what_can_be_seen(world in worlds(), home in 0..NODES) {
+        fn a_moved_session_sees_all_available_commits_that_it_saw_before(world in worlds(), home in 0..NODES) {
             let positions = world.reported();
             let seen = seen_at(node(home as u16 + 1), &positions);
             for origin in 0..NODES {
@@ -326,15 +325,16 @@ mod tests {
                 let known = there.map(|n| world.received(n, origin)).max().unwrap_or(0);
                 let wanted = seen.get(node(origin as u16 + 1)).0;
                 prop_assert!(wanted >= shown.min(known), "origin {origin}: {wanted} {shown} {known}");
-                // And it is never more than somebody who answers can hand on, so the wait can end.
+                // They never exceed what a responding member can relay, so the wait can end.
                 let reachable = if world.silent[home] { known } else { known.max(shown) };
                 prop_assert!(wanted <= reachable, "origin {origin}: {wanted} {reachable}");
             }
         }
 
-        /// Whoever has applied a token in commits has all that was committed up to it, and all who catch up come there.
+        /// A node that has applied a rounded token has all commits up to the token, and every node that catches up
+        /// reaches it.
         #[test]
-        fn a_token_in_commits_is_enough_and_can_be_reached(
+        fn a_token_rounded_to_commits_is_sufficient_and_reachable(
             commits in prop::collection::btree_set(1_u64..100, 0..8),
             lsn in 0_u64..120,
             applied in 0_usize..9,

@@ -10,10 +10,10 @@ use tokio::sync::futures::Notified;
 /// Shared by the workers of an agent. The holder may fail before it resumes writes, so every pause has a timeout.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WritePause {
-    /// The number of the time that is running; 0 for none.
+    /// The number of the active pause; 0 for none.
     running: Arc<AtomicU64>,
     last: Arc<AtomicU64>,
-    /// Who has begun the last one.
+    /// The holder of the latest pause.
     holder: Arc<AtomicU64>,
     over: Arc<Notify>,
 }
@@ -24,7 +24,7 @@ impl WritePause {
         self.running.load(Ordering::Relaxed) != 0
     }
 
-    /// From now on none may, for at most so long. Only inside of a runtime of Tokio.
+    /// Pauses new writes for at most this long. Must be called within a Tokio runtime.
     pub(crate) fn begin(&self, holder: u64, at_most: Duration) {
         self.holder.store(holder, Ordering::Relaxed);
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
@@ -32,7 +32,7 @@ impl WritePause {
         let pause = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(at_most).await;
-            // Another time may have begun since.
+            // Another pause may have started since.
             let ended =
                 pause.running.compare_exchange(number, 0, Ordering::Relaxed, Ordering::Relaxed);
             if ended.is_ok() {
@@ -41,7 +41,7 @@ impl WritePause {
         });
     }
 
-    /// They may again, unless somebody else holds them up by now.
+    /// Resumes writes, unless another holder has paused them since.
     pub(crate) fn end(&self, holder: u64) {
         if self.holder.load(Ordering::Relaxed) == holder {
             self.running.store(0, Ordering::Relaxed);
@@ -60,7 +60,7 @@ impl WritePause {
         }
     }
 
-    /// Told when they may, from the moment on at which this is polled or enabled.
+    /// Notified when writes resume, from the time at which it is polled or enabled.
     pub(crate) fn over(&self) -> Notified<'_> {
         self.over.notified()
     }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_time_ends_by_itself_and_does_not_end_the_next_one() {
+    async fn a_pause_expires_automatically_without_ending_the_next_pause() {
         let (pause, soon) = (WritePause::default(), Duration::from_millis(1));
         pause.begin(1, soon);
         while pause.is_on() {

@@ -20,10 +20,10 @@ use identity::RoleIdentity;
 
 pub(crate) mod identity;
 
-/// More origins than this are not remembered: the next is made anew at each login.
+/// The maximum number of cached baselines. Further ones are recomputed at each login.
 const BASELINES_MAX: usize = 1_000;
 
-/// Who connects to what.
+/// A role and the database to which it connects.
 pub(crate) struct Account {
     pub(crate) user: String,
     pub(crate) database: String,
@@ -47,14 +47,14 @@ pub(crate) struct Account {
     /// An operator has paused the database: no transaction begins.
     held: Cell<bool>,
     resumed: Notify,
-    /// The counters at the beginning of this period, and of the one before.
+    /// The counters at the start of the current and the previous period.
     periods: Cell<[(Instant, Totals); 2]>,
 }
 
-/// What the account's clients have done; only its worker counts.
+/// The activity counters of the account's clients. Only its worker updates them.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    /// How often a client was lent a server connection.
+    /// How often a server connection was assigned to a client.
     pub(crate) assignments: Cell<u64>,
     pub(crate) transactions: Cell<u64>,
     /// Requests that ended with a ReadyForQuery.
@@ -66,12 +66,12 @@ pub(crate) struct Counters {
     pub(crate) transaction_us: Cell<u64>,
     pub(crate) wait_us: Cell<u64>,
     pub(crate) parses: Cell<u64>,
-    /// Statements that servers were made to prepare.
+    /// Statements that were prepared on servers.
     pub(crate) server_parses: Cell<u64>,
     pub(crate) binds: Cell<u64>,
 }
 
-/// The counters at one moment.
+/// A snapshot of the counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) assignments: u64,
@@ -110,7 +110,7 @@ impl Totals {
         *self = self.combine(other, u64::wrapping_add);
     }
 
-    /// What was counted since `before`.
+    /// The increase since `before`.
     pub(crate) fn since(self, before: Self) -> Self {
         self.combine(&before, u64::wrapping_sub)
     }
@@ -160,7 +160,7 @@ impl Account {
         }
     }
 
-    /// Whether no transaction may begin at this moment.
+    /// Whether new transactions are currently paused.
     pub(crate) fn is_held(&self) -> bool {
         self.held.get()
     }
@@ -187,7 +187,7 @@ impl Account {
         self.counters.totals()
     }
 
-    /// What was counted in the last period and a part of this one, and how long that is.
+    /// The counts for the last period and the current partial one, and their total duration.
     pub(crate) fn lately(&self) -> (Duration, Totals) {
         let [(begun, before), _] = self.periods.get();
         (begun.elapsed(), self.totals().since(before))
@@ -199,12 +199,12 @@ impl Account {
         self.periods.set([last, (Instant::now(), self.totals())]);
     }
 
-    /// What lets the router log in as the role.
+    /// The keys with which the router logs in as the role.
     pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
         self.keys.borrow().clone()
     }
 
-    /// A client has proved to be the role.
+    /// Records that a client has authenticated as the role.
     pub(crate) fn proved(&self, keys: Keys) {
         *self.keys.borrow_mut() = Some(Arc::new(keys));
         self.warm.set(true);
@@ -214,12 +214,12 @@ impl Account {
         self.warm.get()
     }
 
-    /// No connection is opened ahead until somebody logs in again.
+    /// Stops opening connections in advance until the next login.
     pub(crate) fn cool(&self) {
         self.warm.set(false);
     }
 
-    /// The pool at a node; one whose address has changed is given up.
+    /// The pool for a node. A pool whose address has changed is discarded.
     pub(crate) fn pool(self: &Rc<Self>, servers: &Rc<Servers>, address: &Rc<Address>) -> Rc<Pool> {
         let mut pools = self.pools.borrow_mut();
         if let Some(pool) = pools.iter().find(|pool| Rc::ptr_eq(&pool.address, address)) {
@@ -240,7 +240,7 @@ impl Account {
         self.pools.borrow().clone()
     }
 
-    /// What a startup packet like this came to before.
+    /// The cached baseline of an equivalent startup packet.
     pub(crate) fn baseline(&self, parameters: &Parameters) -> Option<Rc<Baseline>> {
         self.baselines.borrow().get(parameters).cloned()
     }

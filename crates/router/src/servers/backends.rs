@@ -9,7 +9,7 @@ use tokio::sync::watch;
 /// A session on a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backend {
-    /// It had begun by then. A later session with its process id is another one.
+    /// The session had started by this time. A later session with the same process ID is a different one.
     pub opened: Instant,
     /// The node whose server runs the backend.
     pub node: NodeId,
@@ -17,7 +17,7 @@ pub struct Backend {
     pub pid: u32,
 }
 
-/// Those of all workers.
+/// The backends of all workers.
 #[derive(Clone, Default)]
 pub struct Backends(watch::Sender<BTreeSet<Backend>>);
 

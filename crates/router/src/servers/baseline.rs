@@ -14,7 +14,7 @@ use super::settings::{APPLICATION, Interner, Settings};
 /// The parameters of a startup packet: names and values.
 pub(crate) type Parameters = Vec<(String, String)>;
 
-/// What a startup packet comes to.
+/// The effect of a startup packet.
 #[derive(Debug)]
 pub(crate) struct Baseline {
     /// The packet's parameters.
@@ -22,13 +22,13 @@ pub(crate) struct Baseline {
     pub(crate) packet: Packet,
     /// The initial `statement_timeout`, from whatever source.
     pub(crate) statement_timeout_ms: u64,
-    /// The settings that they set, as the server understood them.
+    /// The settings that the parameters set, as interpreted by the server.
     pub(crate) settings: Rc<Settings>,
     /// What the server reports to such a session.
     pub(crate) reported: Rc<Settings>,
-    /// What the server says to such a session as it begins: NoticeResponses, as they came.
+    /// The NoticeResponses that the server sends at the start of such a session, unmodified.
     pub(crate) notices: Vec<u8>,
-    /// Why such a session keeps one server connection for all its life.
+    /// Why such a session needs a dedicated server connection.
     pub(crate) dedicated: Option<&'static str>,
 }
 

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use synapsedb_core::ids::NodeId;
 
-/// The longest rest, as a multiple of the shortest.
+/// The longest backoff, as a multiple of the shortest.
 const REST_MAX_FACTOR: u32 = 64;
 
-/// The nodes that could not be reached lately. A node without an entry is closed: it is used.
+/// The nodes that were recently unreachable. A node without an entry has a closed breaker, and is used.
 #[derive(Debug, Default)]
 pub(crate) struct Breakers {
     open: BTreeMap<NodeId, OpenBreaker>,
@@ -17,18 +17,18 @@ pub(crate) struct Breakers {
 #[derive(Debug)]
 struct OpenBreaker {
     failures: u32,
-    /// Until then nobody tries; after it, one does.
+    /// No attempt is made before this time, and one attempt after it.
     until: Instant,
 }
 
 /// The state of a circuit breaker, which determines the connection attempts that it allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BreakerState {
-    /// Everybody.
+    /// All attempts are allowed.
     Closed,
-    /// One, to find out.
+    /// One probe is allowed.
     HalfOpen,
-    /// Nobody, unless there is no other node.
+    /// No attempt is allowed, unless there is no other node.
     Open,
 }
 
@@ -38,7 +38,7 @@ impl Breakers {
         self.open.is_empty()
     }
 
-    /// What the node's breaker lets through at `now`.
+    /// The state of the node's breaker at `now`.
     pub(crate) fn passage(&self, node: NodeId, now: Instant) -> BreakerState {
         match self.open.get(&node) {
             None => BreakerState::Closed,
@@ -47,7 +47,7 @@ impl Breakers {
         }
     }
 
-    /// Somebody tries a half-open node: the others wait for what comes of it.
+    /// Records a probe of a half-open node. Other attempts wait for its result.
     pub(crate) fn tried(&mut self, node: NodeId, now: Instant, rest: Duration) {
         if let Some(open) = self.open.get_mut(&node) {
             open.until = now + rest;
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn closed_open_half_open() {
+    fn breaker_opens_on_failure_backs_off_and_closes_on_success() {
         let (node, rest) = (NodeId::new(1).unwrap(), Duration::from_secs(1));
         let start = Instant::now();
         let mut breakers = Breakers::default();
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(breakers.passage(node, start + rest), BreakerState::HalfOpen);
         breakers.tried(node, start + rest, rest);
         assert_eq!(breakers.passage(node, start + rest), BreakerState::Open);
-        // Each failure doubles the rest, up to a limit.
+        // Each failure doubles the backoff, up to a limit.
         breakers.failed(node, start, rest);
         assert_eq!(breakers.passage(node, start + rest), BreakerState::Open);
         assert_eq!(breakers.passage(node, start + rest * 2), BreakerState::HalfOpen);

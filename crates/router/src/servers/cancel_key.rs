@@ -17,10 +17,10 @@ use super::Servers;
 use super::dial::Address;
 use crate::wire::messages;
 
-/// What lets somebody cancel what a server connection works on.
+/// The key that cancels the running statement of a server connection.
 #[derive(Debug)]
 pub(crate) struct CancelKey {
-    /// So many requests are on their way; one that is lost there counts for good.
+    /// The number of requests in flight. A lost request counts permanently.
     pending: Cell<u32>,
     pub(crate) address: Rc<Address>,
     /// The body of BackendKeyData: process id and secret.
@@ -53,7 +53,8 @@ impl CancelKey {
         self.pending.get() > 0
     }
 
-    /// Waits until none is on its way. Whether all have arrived: else one may do so at any time.
+    /// Waits until no request is in flight. Returns whether all have arrived; otherwise one may still arrive at any
+    /// time.
     pub(crate) async fn settle(&self) -> bool {
         while self.is_pending() && !self.is_lost.get() {
             self.arrived.notified().await;
@@ -61,10 +62,10 @@ impl CancelKey {
         !self.is_lost.get()
     }
 
-    /// Asks the server to cancel what the connection works on. As in PostgreSQL nobody learns whether it hit anything.
+    /// Asks the server to cancel the connection's running statement. As in PostgreSQL, the result is not reported.
     ///
     /// # Errors
-    /// The server was not reached, or has not answered in time.
+    /// The server is unreachable, or did not respond in time.
     pub(crate) async fn send(&self, servers: &Servers) -> io::Result<()> {
         let way = InFlightGuard::begin(self);
         let patience = Duration::from_millis(servers.config().connect_timeout_ms);
@@ -72,7 +73,7 @@ impl CancelKey {
             let mut io = servers.connect(&self.address).await?;
             way.is_sent.set(true);
             io.say(&messages::cancel_request(&self.data)).await?;
-            // The server closes when it has acted.
+            // The server closes the connection after processing the request.
             let closed = io.read(&mut [0; 1]).await;
             way.is_sent.set(false);
             closed
@@ -87,7 +88,7 @@ impl CancelKey {
 /// Marks a cancel request as in flight until dropped.
 struct InFlightGuard<'a> {
     key: &'a CancelKey,
-    /// It may be with the server, which has not said so.
+    /// The server may have received the request without confirming it.
     is_sent: Cell<bool>,
 }
 

@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Marks one place in the queue of notifications.
+/// Marks a position in the notification queue.
 pub(crate) type Token = u64;
 
-/// A client as it is registered.
+/// A registered client.
 #[derive(Debug, Default)]
 struct Member {
     /// Its channels; those that wait for a token are not delivered yet.
@@ -22,9 +22,9 @@ struct Member {
 /// The effect of receiving a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenEffect<K> {
-    /// From here on the client gets what its channels bring.
+    /// From this position on, the client receives the notifications of its channels.
     Begins(K),
-    /// The client has got what was in front of the token, and is not a member any more.
+    /// The client has received all notifications before the token, and is no longer a member.
     Ended(K),
 }
 
@@ -32,7 +32,7 @@ pub(crate) enum TokenEffect<K> {
 #[derive(Debug)]
 pub(crate) struct Registry<K> {
     members: HashMap<K, Member>,
-    /// Who listens, by channel.
+    /// The subscribers of each channel.
     by_channel: HashMap<String, BTreeSet<K>>,
     /// What the connection listens to.
     listened: BTreeSet<String>,
@@ -45,7 +45,7 @@ impl<K> Default for Registry<K> {
 }
 
 impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
-    /// Adds channels to a client's, which are delivered from the token on; those that it has stay as they are.
+    /// Adds channels for a client, which are delivered from the token on. Its existing channels are unchanged.
     pub(crate) fn join(&mut self, member: K, channels: &BTreeSet<String>, from: Token) {
         let joined = self.members.entry(member).or_default();
         for channel in channels {
@@ -54,7 +54,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         }
     }
 
-    /// Takes a client out, or undoes what it has joined from this token on.
+    /// Removes a client, or only the channels that it joined with this token.
     pub(crate) fn leave(&mut self, member: K, from: Option<Token>) {
         let Some(leaving) = self.members.get_mut(&member) else { return };
         let goes = |since: &Option<Token>| from.is_none_or(|from| *since == Some(from));
@@ -78,7 +78,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         }
     }
 
-    /// A client's delivery is to end at this token; `None` takes that back.
+    /// Ends a client's delivery at this token; `None` cancels that.
     pub(crate) fn end_at(&mut self, member: K, until: Option<Token>) {
         if let Some(member) = self.members.get_mut(&member) {
             member.until = until;
@@ -103,26 +103,26 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         begun.map(TokenEffect::Begins)
     }
 
-    /// The clients that get what this channel brings now.
+    /// The clients that currently receive this channel.
     pub(crate) fn heard<'a>(&'a self, channel: &'a str) -> impl Iterator<Item = K> + 'a {
         let listening = self.by_channel.get(channel).into_iter().flatten().copied();
         listening.filter(move |key| self.delivers(*key, channel))
     }
 
-    /// Whether a client gets what this channel brings now.
+    /// Whether a client currently receives this channel.
     pub(crate) fn delivers(&self, member: K, channel: &str) -> bool {
         let member = self.members.get(&member);
         member.and_then(|member| member.channels.get(channel)).is_some_and(Option::is_none)
     }
 
-    /// At most so many channels that the connection must begin, and may end, to listen to.
+    /// Up to this many channels that the connection must LISTEN to, and may UNLISTEN.
     pub(crate) fn difference(&self, max: usize) -> (Vec<String>, Vec<String>) {
         let begins = self.by_channel.keys().filter(|channel| !self.listened.contains(*channel));
         let ends = self.listened.iter().filter(|channel| !self.by_channel.contains_key(*channel));
         (begins.take(max).cloned().collect(), ends.take(max).cloned().collect())
     }
 
-    /// The connection has done so.
+    /// Records that the connection has applied this difference.
     pub(crate) fn listens(&mut self, (begun, ended): (Vec<String>, Vec<String>)) {
         self.listened.extend(begun);
         for channel in ended {
@@ -130,7 +130,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         }
     }
 
-    /// How many channels there are, those included that nobody waits for any more.
+    /// The number of channels, including those without subscribers.
     pub(crate) fn channels(&self) -> usize {
         let left = self.listened.iter().filter(|channel| !self.by_channel.contains_key(*channel));
         self.by_channel.len() + left.count()
@@ -147,7 +147,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         self.members.get(&member).map_or(0, |member| member.channels.len())
     }
 
-    /// Whether nobody listens.
+    /// Whether there are no subscribers.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -161,8 +161,8 @@ pub(crate) fn parse(body: &[u8]) -> Option<(u32, &str, &[u8])> {
     Some((u32::from_be_bytes(*pid), channel, texts.next()?))
 }
 
-/// What was heard in front of a token on the channel `post`, and behind it; `None` if it was not heard. Other tokens
-/// are left out.
+/// The notifications before and after a token on the channel `post`; `None` if the token was not received. Other tokens
+/// are omitted.
 pub(crate) fn split_at<B: AsRef<[u8]>>(
     heard: Vec<B>,
     post: &str,

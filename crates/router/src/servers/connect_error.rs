@@ -12,7 +12,7 @@ use crate::wire::messages::{HEADER_BYTES, error_field};
 pub(crate) enum ConnectError {
     #[error("could not connect to {address}: {why}")]
     Unreachable { address: String, why: String },
-    /// That says nothing of the server.
+    /// A local resource is exhausted, which implies nothing about the server.
     #[error("this agent has insufficient resources to connect to {address}: {why}")]
     Exhausted { address: String, why: String },
     #[error("{address} rejected the connection: {text}")]
@@ -23,7 +23,7 @@ pub(crate) enum ConnectError {
 }
 
 impl ConnectError {
-    /// A connection could not be made.
+    /// The error for a failed connection attempt.
     pub(crate) fn connecting(address: &str, error: &io::Error) -> Self {
         let (address, why) = (address.to_owned(), error.to_string());
         match Errno::from_io_error(error) {
@@ -34,12 +34,12 @@ impl ConnectError {
         }
     }
 
-    /// Whether another node, or the same a moment later, may well answer otherwise.
+    /// Whether another node, or the same node a little later, may succeed.
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Exhausted { .. } => true,
             Self::Settings { may_lag, .. } => *may_lag,
-            // It starts or stops, or is full.
+            // The server is starting, stopping or full.
             Self::Refused { sqlstate, .. } => sqlstate == "57P03" || self.is_too_many(),
         }
     }
@@ -55,7 +55,7 @@ impl ConnectError {
         self.is_too_many() && matches!(routine, Some("InitProcess" | "InitPostgres"))
     }
 
-    /// Whether the server has too many connections, be it in all, of the role or of the database.
+    /// Whether a connection limit of the server, the role or the database has been reached.
     pub(crate) fn is_too_many(&self) -> bool {
         matches!(self, Self::Refused { sqlstate, .. } if sqlstate == "53300")
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_is_not_blamed_for_what_the_agent_lacks() {
+    fn local_resource_exhaustion_is_not_attributed_to_the_server() {
         let connecting = |errno: Errno| ConnectError::connecting("db:5432", &errno.into());
         for own in [Errno::MFILE, Errno::NFILE, Errno::NOBUFS, Errno::NOMEM] {
             let error = connecting(own);

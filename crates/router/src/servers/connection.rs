@@ -34,7 +34,7 @@ use crate::wire::socket::Socket;
 
 /// The longest message of a login; PostgreSQL's are far shorter.
 const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
-/// How long a node that has failed may take for a question of the router's own: only its agent may be gone.
+/// The timeout for the router's own queries on a node that has failed. Possibly only its agent is down.
 const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
 
 /// How long a login through the server's agent may take. The agent admits one connection at a time.
@@ -53,7 +53,7 @@ pub(crate) struct Connection {
     pub(super) initial_role: Option<String>,
     /// An event trigger may have created state at login, which a reset would remove.
     pub(super) has_login_trigger: bool,
-    /// What its startup packet set: the values that RESET goes back to.
+    /// The settings from its startup packet, which RESET restores.
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
     pub(crate) applied: Rc<Settings>,
@@ -61,11 +61,11 @@ pub(crate) struct Connection {
     pub(crate) guarded: bool,
     /// What it has reported (ParameterStatus).
     pub(crate) reported: Rc<Settings>,
-    /// What it had reported when it was opened: the values that RESET goes back to.
+    /// The values that it reported when it was opened, which RESET restores.
     pub(crate) reported_first: Rc<Settings>,
     pub(crate) prepared: PreparedStatements,
-    /// Whose unnamed statement it has (the client's number, and its count of unnamed statements), and the request that
-    /// has prepared it.
+    /// The owner of its unnamed statement (the client's number and its count of unnamed statements), and the request
+    /// that prepared it.
     pub(crate) unnamed: Option<((u64, u64), u64)>,
     pub(crate) expected: PendingResponses,
     pub(crate) trailing_call: Option<TrailingCall>,
@@ -92,33 +92,33 @@ pub(crate) struct Connection {
     pub(crate) slot: Option<Rc<Slot>>,
     /// As in the last ReadyForQuery.
     pub(crate) status: u8,
-    /// Read, and the end of its message is still to come.
+    /// Received bytes of an incomplete message.
     pub(crate) inbox: Vec<u8>,
-    /// Sent by the client and not taken yet.
+    /// Client bytes that the server has not accepted yet.
     pub(crate) unsent: Vec<u8>,
-    /// So much of a message's body is still to be passed on to the client.
+    /// The remaining bytes of a message body that is being forwarded to the client.
     pub(crate) passing: usize,
-    /// Notifications that came while the router asked something of its own.
+    /// Notifications that arrived during one of the router's own queries.
     pub(crate) heard: Vec<Bytes>,
     /// The ErrorResponse with which it ends the session.
     pub(crate) fatal: Option<Bytes>,
     pub(crate) opened: Instant,
-    /// When it was last given back.
+    /// When it was last released.
     pub(crate) used: Instant,
-    /// A question of the router's own was given up: the answer must reach no client.
+    /// One of the router's own queries was abandoned, and its response must not reach a client.
     pub(super) is_cut: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: BackendRegistration,
 }
 
 impl Connection {
-    /// Has it, or will have it for the request at hand.
+    /// Whether the connection has this unnamed statement, or will have it for the current request.
     pub(crate) fn has_unnamed(&self, own: (u64, u64)) -> bool {
         let is_sure = |request| self.expected.unnamed() == 0 || request == self.expected.request();
         self.unnamed.is_some_and(|(whose, request)| whose == own && is_sure(request))
     }
 
-    /// The unnamed statement is prepared by the request at hand.
+    /// Records that the current request prepares the unnamed statement.
     pub(crate) fn takes_unnamed(&mut self, own: (u64, u64)) {
         self.unnamed = Some((own, self.expected.request()));
     }
@@ -127,12 +127,12 @@ impl Connection {
         self.cancel.address.node
     }
 
-    /// Whether it can be lent as it is.
+    /// Whether it can be assigned without changes.
     pub(crate) fn is_as(&self, wanted: &Rc<Settings>, guarded: bool) -> bool {
         Rc::ptr_eq(&self.applied, wanted) && self.guarded == guarded
     }
 
-    /// Whether nothing is due and nothing is half said.
+    /// Whether no response is outstanding and no message is incomplete.
     pub(crate) fn is_quiet(&self) -> bool {
         self.expected.is_settled()
             && self.passing == 0
@@ -140,7 +140,8 @@ impl Connection {
             && self.inbox.is_empty()
     }
 
-    /// Runs statements of the router's own by the simple protocol while nothing else is due; the rows, in text.
+    /// Runs the router's own statements by the simple protocol while no response is outstanding, and returns the rows
+    /// in text format.
     ///
     /// # Errors
     /// The connection broke, or the server's error.
@@ -265,7 +266,7 @@ impl Connection {
         }
     }
 
-    /// Takes the notifications that came behind an answer; whatever else did is kept for whoever reads next.
+    /// Takes the notifications that followed a response. Other messages are kept for the next reader.
     pub(super) fn hear(&mut self, buffer: &mut BytesMut) {
         while buffer.first() == Some(&backend::NOTIFICATION_RESPONSE)
             && let Some(&[_, a, b, c, d]) = buffer.first_chunk()
@@ -277,14 +278,14 @@ impl Connection {
         self.inbox = buffer.to_vec();
     }
 
-    /// Takes note of an ErrorResponse body with which the server ends the session.
+    /// Records an ErrorResponse body with which the server ends the session.
     pub(crate) fn note_last_words(&mut self, body: &[u8]) {
         if matches!(messages::error_field(body, b'V'), Some("FATAL" | "PANIC")) {
             self.fatal = Some(messages::message(backend::ERROR_RESPONSE, &[body]));
         }
     }
 
-    /// Takes note of a ParameterStatus body.
+    /// Records a ParameterStatus body.
     fn note_parameter(&mut self, body: &[u8]) {
         if let Ok((name, value)) = backend::parameter_status(body) {
             Rc::make_mut(&mut self.reported).insert(name.to_owned(), value.to_owned());
@@ -375,11 +376,11 @@ pub(crate) enum RoutinePlans {
 /// A newly opened server connection, with the server's notices for the client.
 pub(crate) struct NewConnection {
     pub(crate) server: Connection,
-    /// NoticeResponses, as they came.
+    /// The NoticeResponses, unmodified.
     pub(crate) notices: Vec<u8>,
 }
 
-/// Opens a session with this startup packet; the role is authenticated with what its client has proved.
+/// Opens a session with this startup packet, and authenticates with the keys recovered from the client's login.
 ///
 /// # Errors
 /// [`ConnectError`].
@@ -478,7 +479,7 @@ async fn login(
                 let cancel = Rc::new(CancelKey::new(Rc::clone(address), data));
                 let mut server = new(io, cancel, reported, servers);
                 server.packet = Packet::new(parameters, &servers.settings);
-                // A session that is ended at once says so right behind.
+                // A session that is terminated immediately sends its error right after the login.
                 server.inbox = buffer.to_vec();
                 if parameters.iter().all(|(name, _)| name != "replication") {
                     server.read_initial_scope().await.map_err(broken)?;
@@ -536,8 +537,8 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
     }
 }
 
-/// The server says that it is not the one at the other end of our TLS. Its words would puzzle a client whose own TLS is
-/// in order.
+/// The server reports that it is not the peer of the router's TLS connection. Its message would confuse a client whose
+/// own TLS is correct.
 fn not_the_server(address: &Address, body: &[u8]) -> Option<ConnectError> {
     (messages::error_field(body, b'C') == Some("28000")).then(|| {
         let text = messages::error_field(body, b'M').unwrap_or_default();

@@ -37,7 +37,7 @@ pub(crate) struct Address {
     pub(crate) node: NodeId,
     /// `host:port`.
     pub(crate) tcp: String,
-    /// Its unix socket, when it is beside this agent.
+    /// Its Unix socket, if it is this agent's local server.
     pub(crate) unix: Option<PathBuf>,
 }
 
@@ -55,10 +55,10 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
-    /// `roots` are the authorities that are trusted when the configuration names none.
+    /// `roots` are the CAs that are trusted if the configuration names none.
     ///
     /// # Errors
-    /// The file of the authorities cannot be used; names it.
+    /// The CA file is unusable; the error names it.
     pub(crate) fn new(config: &Config, roots: Arc<ArcSwap<RootCertStore>>) -> Result<Self> {
         let (mode, file) = (config.server_tls.ssl_mode(), &config.server_tls_ca_file);
         let roots = if mode < SslMode::VerifyCa || file.as_os_str().is_empty() {
@@ -104,10 +104,11 @@ impl Dialer {
         TlsConnector::from(Arc::new(client_config(self.mode.ssl_mode(), self.roots.load_full())))
     }
 
-    /// Connects, and does the handshake of TLS if there is to be one.
+    /// Connects, and performs the TLS handshake if TLS is used.
     ///
     /// # Errors
-    /// The server cannot be reached, or not as the configuration demands; the text says what is wrong and what to do.
+    /// The server is unreachable, or does not meet the configured requirements. The message states the problem and the
+    /// remedy.
     pub(crate) async fn connect(
         &self,
         events: &Rc<EventLoop>,
@@ -125,7 +126,7 @@ impl Dialer {
             return Ok(Socket::Tcp(stream));
         }
         stream.write_all(&SSL_REQUEST).await?;
-        // Exactly one byte is read before the handshake: nothing that somebody slipped in front of it is ever used.
+        // Exactly one byte is read before the handshake, so that injected plaintext is never used.
         match stream.read_u8().await? {
             b'S' => match attached {
                 Some(synapsedb_pg::Config { host: Host::Tcp(host), tls, .. }) => {
@@ -226,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_told_from_ports() {
+    fn the_host_is_extracted_from_an_address() {
         for (address, host) in [
             ("10.0.0.1:5432", "10.0.0.1"),
             ("db.example:5432", "db.example"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::workers::AdminCommand;
 
-/// The databases that are paused and disabled, on one worker; those of one agent agree.
+/// One worker's copy of the paused and disabled databases. All workers of an agent have the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holds {
     all: bool,
@@ -18,7 +18,7 @@ impl Holds {
         self.all || self.paused.contains(database)
     }
 
-    /// Whether no client may come in to the database.
+    /// Whether the database refuses new clients.
     pub(crate) fn refuses(&self, database: &str) -> bool {
         self.disabled.contains(database)
     }
@@ -33,12 +33,12 @@ impl Holds {
         self.all || !self.paused.is_empty()
     }
 
-    /// The databases that are named in it.
+    /// The databases that have an entry.
     pub(crate) fn databases(&self) -> impl Iterator<Item = &String> {
         self.paused.union(&self.disabled)
     }
 
-    /// Takes note of an order.
+    /// Applies an admin command.
     pub(crate) fn change(&mut self, order: &AdminCommand) {
         match order {
             AdminCommand::Pause(Some(name)) | AdminCommand::Kill(Some(name)) => {

@@ -56,12 +56,12 @@ pub(crate) mod trailing_call;
 pub(crate) mod trusted_login;
 pub(crate) mod workers;
 
-/// The server connections of one worker, and what they need: the accounts with their pools, and the way to the servers.
+/// The server connections of one worker, with the accounts, their pools, and the means to connect.
 pub(crate) struct Servers {
     config: ActiveConfig,
     pub(crate) events: Rc<EventLoop>,
     pub(crate) metrics: Arc<Metrics>,
-    /// Settings of sessions: equal ones are one value.
+    /// The interned session settings.
     pub(crate) settings: Interner,
     /// All workers of this agent.
     pub(crate) workers: Arc<Workers>,
@@ -72,7 +72,7 @@ pub(crate) struct Servers {
     failed: watch::Sender<BTreeSet<NodeId>>,
     breakers: RefCell<Breakers>,
     accounts: RefCell<HashMap<(String, String), Rc<Account>>>,
-    /// What operators hold back.
+    /// The pauses and blocks set by operators.
     holds: RefCell<Holds>,
     /// This worker's transactions by node.
     lent: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
@@ -102,7 +102,7 @@ impl Servers {
         }
     }
 
-    /// The configuration that is in force at this moment; takes no lock.
+    /// The active configuration. Takes no lock.
     pub(crate) fn config(&self) -> Guard<Arc<Config>> {
         self.config.load()
     }
@@ -116,12 +116,12 @@ impl Servers {
     /// Connects to a server.
     ///
     /// # Errors
-    /// It cannot be reached, or not as the configuration demands.
+    /// The server is unreachable, or does not meet the configured requirements.
     pub(crate) async fn connect(&self, address: &Address) -> io::Result<Socket> {
         self.dialer.connect(&self.events, address).await
     }
 
-    /// This worker's part of a number that is meant for all.
+    /// This worker's share of an agent-wide number.
     pub(crate) fn part_of(&self, all: usize) -> usize {
         all.div_ceil(self.workers.count().max(1))
     }
@@ -142,18 +142,18 @@ impl Servers {
         self.accounts.borrow().values().cloned().collect()
     }
 
-    /// What operators hold back.
+    /// The pauses and blocks set by operators.
     pub(crate) fn holds(&self) -> Holds {
         self.holds.borrow().clone()
     }
 
-    /// Whether no client may come in to the database.
+    /// Whether the database refuses new clients.
     pub(crate) fn refuses(&self, database: &str) -> bool {
         self.holds.borrow().refuses(database)
     }
 
-    /// Carries out what an order says of accounts and pools; how many server connections are open in the databases that
-    /// it is about.
+    /// Applies an admin command to accounts and pools. Returns the number of open server connections in the affected
+    /// databases.
     pub(crate) fn carry_out(&self, order: &AdminCommand) -> u64 {
         self.holds.borrow_mut().change(order);
         let mut open = 0;
@@ -202,24 +202,24 @@ impl Servers {
         Rc::clone(self.lent.borrow_mut().entry(node).or_default())
     }
 
-    /// These nodes are not waited for any more.
+    /// Stops waiting for these nodes.
     pub(crate) fn give_up(&self, nodes: BTreeSet<NodeId>) {
         if *self.failed.borrow() != nodes {
             self.failed.send_replace(nodes);
         }
     }
 
-    /// What the node's breaker lets through.
+    /// The state of the node's breaker.
     pub(crate) fn passage(&self, node: NodeId) -> BreakerState {
         let breakers = self.breakers.borrow();
-        // Every transaction asks, and the clock would cost more than the answer.
+        // Every transaction calls this, and reading the clock would cost more than the check.
         if breakers.are_closed() {
             return BreakerState::Closed;
         }
         breakers.passage(node, Instant::now())
     }
 
-    /// Somebody tries a node whose breaker is half open.
+    /// Records a probe of a node whose breaker is half open.
     pub(crate) fn try_out(&self, node: NodeId) {
         self.breakers.borrow_mut().tried(node, Instant::now(), self.rest());
     }
@@ -229,7 +229,7 @@ impl Servers {
         self.workers.outages.reached(node);
     }
 
-    /// Only a server that cannot be reached opens the breaker: one that refuses is there.
+    /// Only an unreachable server opens the breaker. A server that refuses a connection is running.
     pub(crate) fn failed_to_reach(&self, node: NodeId, error: &ConnectError) {
         self.metrics.connect_failure(node.get());
         tracing::debug!(%node, "could not open a server connection: {error}");

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::ids::NodeId;
 
-/// For so long all attempts must have failed.
+/// All attempts must have failed for this long.
 const LASTS: Duration = Duration::from_millis(500);
-/// A failure that is older says nothing any more.
+/// Older failures are ignored.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 /// For each node, the first and the last of the attempts that have failed in a row.

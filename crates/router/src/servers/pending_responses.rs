@@ -9,37 +9,37 @@ pub(crate) type StatementId = u64;
 /// One outstanding response. Only responses that must be distinguished, or that end a cycle, have an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PendingResponse {
-    /// ParseComplete that the client waits for, of a statement that gets a name.
+    /// ParseComplete that the client waits for, of a named statement.
     Parse(StatementId),
     /// ParseComplete that the client waits for, of the unnamed statement.
     Unnamed,
-    /// ParseComplete of a statement that the router prepared anew.
+    /// ParseComplete of a statement that the router prepared again.
     Injected(Option<StatementId>),
     /// The router's own description of a statement, which immediately follows its ParseComplete.
     Description(StatementId),
-    /// ParseComplete or CloseComplete of a statement that is there for one answer only.
+    /// ParseComplete or CloseComplete of a statement that exists only for one response.
     Answer,
-    /// ParseComplete of a statement that stands for the client's, which the server has.
+    /// ParseComplete of a substitute for a client's statement that the server already has.
     Faked,
-    /// The error of a Parse whose name is taken.
+    /// The error of a Parse with a duplicate name.
     Taken,
     /// ParseComplete or CloseComplete that the client waits for, and that changes nothing here.
     Plain,
-    /// CloseComplete that the client waits for, which takes a name from a statement.
+    /// CloseComplete that the client waits for, which removes a statement name.
     Closed,
-    /// ParseComplete of the placeholder for a prepared DEALLOCATE, which takes a name from a statement.
+    /// ParseComplete of the placeholder for a prepared DEALLOCATE, which removes a statement name.
     Deallocated,
     /// CloseComplete of a statement that the router dropped.
     Evicted(StatementId),
-    /// CloseComplete between extended messages and a Query that no Sync parts.
+    /// CloseComplete between extended messages and a Query with no Sync in between.
     Fence,
-    /// CloseComplete in front of the answers to a marker.
+    /// CloseComplete that precedes the responses to a marker.
     Marker,
     /// ReadyForQuery of the router's own Sync.
     HiddenSync,
     /// ReadyForQuery of the router's own Query, whose entire response is hidden.
     Prelude,
-    /// The end of a COPY from the client; nothing answers it.
+    /// The end of a COPY from the client, which has no response.
     CopyEnd,
     /// ReadyForQuery of a Sync.
     Sync,
@@ -47,12 +47,12 @@ enum PendingResponse {
     Query,
 }
 
-/// What becomes of a ParseComplete or CloseComplete.
+/// How a ParseComplete or CloseComplete is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The client gets it.
+    /// It is forwarded to the client.
     Pass,
-    /// It was asked for by the router.
+    /// It is dropped, because the router requested it.
     Swallow,
 }
 
@@ -61,11 +61,11 @@ pub(crate) enum Verdict {
 pub(crate) enum SkippedMessage {
     /// The server was to prepare or drop this statement.
     Statement(StatementId),
-    /// The client has given a name to a statement, or taken one.
+    /// The client has named a statement, or removed a name.
     Name,
-    /// It has tried to give one that is taken.
+    /// The client has tried to use a duplicate name.
     Taken,
-    /// The unnamed statement was to be prepared, for the client or, unknown to it, again.
+    /// The unnamed statement was to be prepared, either by the client or again by the router.
     Unnamed { by_client: bool },
 }
 
@@ -73,9 +73,9 @@ pub(crate) enum SkippedMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Completion {
     pub(crate) verdict: Verdict,
-    /// A name of the client's has another meaning now, or none.
+    /// One of the client's statement names was redefined or removed.
     pub(crate) is_name: bool,
-    /// A statement of the router's is there now, or is not.
+    /// One of the router's statements was created or dropped.
     pub(crate) statement: Option<(StatementId, bool)>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) struct PendingResponses {
     cycles: usize,
     /// The server has reported an error and skips everything up to the next Sync.
     skipping: bool,
-    /// What comes answers a marker, up to its CommandComplete.
+    /// The incoming messages respond to a marker, up to its CommandComplete.
     marking: bool,
     /// The server takes CopyData and ignores Sync, up to the next CopyDone or CopyFail.
     copying: bool,
@@ -148,17 +148,17 @@ impl PendingResponses {
         self.due.push_back(PendingResponse::Faked);
     }
 
-    /// A Parse was sent whose name is taken.
+    /// A Parse with a duplicate name was sent.
     pub(crate) fn taken(&mut self) {
         self.due.push_back(PendingResponse::Taken);
     }
 
-    /// A Parse or Close was sent that changes nothing which is followed here.
+    /// A Parse or Close was sent that changes no tracked state.
     pub(crate) fn plain(&mut self) {
         self.due.push_back(PendingResponse::Plain);
     }
 
-    /// A Close that takes a name from a statement was sent.
+    /// A Close that removes a statement name was sent.
     pub(crate) fn closed(&mut self) {
         self.due.push_back(PendingResponse::Closed);
     }
@@ -173,7 +173,7 @@ impl PendingResponses {
         self.due.push_back(PendingResponse::Evicted(id));
     }
 
-    /// How often the unnamed statement is still to be prepared.
+    /// The number of outstanding Parse messages for the unnamed statement.
     pub(crate) fn unnamed(&self) -> usize {
         self.unnamed
     }
@@ -183,7 +183,7 @@ impl PendingResponses {
         self.request
     }
 
-    /// A Close of nothing was sent in front of a Query. If it is not answered, an error was not the Query's.
+    /// A no-op Close was sent before a Query. If it gets no response, an error was not caused by the Query.
     pub(crate) fn fence(&mut self) {
         self.due.push_back(PendingResponse::Fence);
     }
@@ -193,7 +193,7 @@ impl PendingResponses {
         self.due.push_back(PendingResponse::Marker);
     }
 
-    /// A Sync of the router's own was sent: its cycle is none of the client's.
+    /// The router's own Sync was sent. Its cycle is hidden from the client.
     pub(crate) fn hidden_sync(&mut self) {
         self.due.push_back(PendingResponse::HiddenSync);
         self.request += 1;
@@ -211,17 +211,17 @@ impl PendingResponses {
         self.due.front() == Some(&PendingResponse::Prelude)
     }
 
-    /// Whether what comes answers a marker.
+    /// Whether the incoming messages respond to a marker.
     pub(crate) fn is_marking(&self) -> bool {
         self.marking
     }
 
-    /// The CommandComplete of a marker came.
+    /// The CommandComplete of a marker has arrived.
     pub(crate) fn marked(&mut self) {
         self.marking = false;
     }
 
-    /// Whether the server works on a cycle of the router's own.
+    /// Whether the server is processing one of the router's own cycles.
     pub(crate) fn is_hidden(&self) -> bool {
         let ends = |due: &&PendingResponse| {
             matches!(
@@ -246,7 +246,7 @@ impl PendingResponses {
         }
     }
 
-    /// CopyDone or CopyFail was sent. Whether a Sync must follow it, for the COPY came by Execute.
+    /// CopyDone or CopyFail was sent. Returns whether a Sync must follow, because Execute started the COPY.
     pub(crate) fn copy_end(&mut self) -> bool {
         if self.copying {
             self.copying = false;
@@ -256,7 +256,7 @@ impl PendingResponses {
         false
     }
 
-    /// Whether nothing is due, and the server waits for no data.
+    /// Whether no response is outstanding, and the server waits for no data.
     pub(crate) fn is_settled(&self) -> bool {
         self.cycles == 0 && !self.copying
     }
@@ -277,7 +277,7 @@ impl PendingResponses {
         self.copying
     }
 
-    /// How many ReadyForQuery are due.
+    /// The number of outstanding ReadyForQuery messages.
     pub(crate) fn cycles(&self) -> usize {
         self.cycles
     }
@@ -290,7 +290,7 @@ impl PendingResponses {
         self.cycles + self.due.iter().filter(is_own).count()
     }
 
-    /// Whether the statement that the server works on came by a Query.
+    /// Whether the running statement was sent as a Query.
     pub(crate) fn is_simple(&self) -> bool {
         let ends = |due: &&PendingResponse| {
             matches!(
@@ -304,7 +304,7 @@ impl PendingResponses {
         self.due.iter().find(ends) == Some(&PendingResponse::Query)
     }
 
-    /// A ParseComplete or CloseComplete came.
+    /// A ParseComplete or CloseComplete has arrived.
     pub(crate) fn completed(&mut self) -> Completion {
         let done = |verdict| Completion { verdict, is_name: false, statement: None };
         // The server ignores the end of a COPY that has failed.
@@ -334,7 +334,7 @@ impl PendingResponses {
                 self.marking = true;
                 done(Verdict::Swallow)
             }
-            // Not asked for: the server's own affair.
+            // An unexpected response is forwarded unchanged.
             PendingResponse::CopyEnd
             | PendingResponse::Description(_)
             | PendingResponse::Sync
@@ -350,13 +350,13 @@ impl PendingResponses {
         done
     }
 
-    /// An ErrorResponse came.
+    /// An ErrorResponse has arrived.
     pub(crate) fn failed(&mut self) {
         (self.copying, self.marking) = (false, false);
         self.skipping = !self.is_simple();
     }
 
-    /// CopyInResponse or CopyBothResponse came: the server ignores the Syncs that were sent in front of the data.
+    /// CopyInResponse or CopyBothResponse has arrived. The server ignores the Syncs that were sent before the data.
     pub(crate) fn copy_begins(&mut self) {
         let mut kept = VecDeque::with_capacity(self.due.len());
         let mut ended = false;
@@ -388,7 +388,8 @@ impl PendingResponses {
         self.copying = !ended;
     }
 
-    /// ReadyForQuery came: what the server has not done is given to `lost`, in order. Whether the client waits for it.
+    /// ReadyForQuery has arrived. Passes the skipped messages to `lost` in order, and returns whether the client waits
+    /// for it.
     pub(crate) fn ready(&mut self, mut lost: impl FnMut(SkippedMessage)) -> bool {
         self.marking = false;
         let skipping = std::mem::take(&mut self.skipping);
@@ -447,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_messages_of_the_router_are_told_apart() {
+    fn responses_to_injected_messages_are_not_forwarded() {
         let mut expected = PendingResponses::default();
         expected.faked();
         expected.injected(Some(7));
@@ -488,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_behind_an_error_is_passed_over_up_to_the_sync() {
+    fn a_query_after_an_error_is_skipped_until_sync() {
         for fails_before in [true, false] {
             // Bind and Execute, a Query, a Sync, all at once.
             let mut expected = PendingResponses::default();
@@ -505,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_of_a_query_ends_with_it() {
+    fn an_error_in_a_simple_query_does_not_affect_later_messages() {
         let mut expected = PendingResponses::default();
         expected.query();
         expected.sync();
@@ -514,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_and_its_answers_are_hidden() {
+    fn a_marker_and_its_responses_are_hidden() {
         let mut expected = PendingResponses::default();
         expected.injected(Some(1));
         expected.marker();
@@ -532,7 +533,7 @@ mod tests {
         assert!(!expected.ready(|_| unreachable!()));
         assert!(!expected.is_hidden() && expected.is_simple());
         assert!(expected.ready(|_| unreachable!()));
-        // One that fails ends with its own Sync, also when its statement was to be prepared.
+        // A failing marker ends with its own Sync, even if its statement was still to be prepared.
         expected.injected(Some(1));
         expected.marker();
         expected.hidden_sync();
@@ -542,7 +543,7 @@ mod tests {
         assert!(!expected.ready(|one| lost.push(one)));
         assert_eq!((lost, expected.cycles()), (vec![SkippedMessage::Statement(1)], 1));
         assert!(expected.ready(|_| unreachable!()));
-        // In a batch it is skipped with all that is behind an error.
+        // In a batch, it is skipped with everything else after an error.
         expected.parse_unnamed();
         expected.marker();
         expected.sync();
@@ -552,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn syncs_within_a_copy_are_not_answered() {
+    fn syncs_during_copy_get_no_response() {
         // As libpq does: Execute, Sync, then the data, CopyDone, Sync.
         let mut expected = PendingResponses::default();
         expected.sync();
@@ -569,7 +570,7 @@ mod tests {
         expected.copy_begins();
         assert_eq!(expected.cycles(), 1);
         assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
-        // By a Query, with the next one behind it.
+        // A COPY by Query, with the next Query pipelined after it.
         expected.query();
         assert!(!expected.copy_end());
         expected.query();

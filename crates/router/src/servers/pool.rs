@@ -30,10 +30,10 @@ const OVERTAKES_MAX: usize = 2;
 /// The longest interval between checks for lock waits, which become rarer while they find none.
 const LOCK_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// What a pool has done and does, for those who look.
+/// The counters of a pool, for monitoring.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
-    /// Connections to the server, those in the making included.
+    /// Connections to the server, including those being opened.
     pub(crate) open: usize,
     pub(crate) idle: usize,
     pub(crate) connecting: usize,
@@ -54,19 +54,19 @@ pub(crate) struct Pool {
     /// The baseline of the latest new startup packet.
     latest: RefCell<Option<Rc<Baseline>>>,
     waiting: Queue,
-    /// Somebody looks after those who wait.
+    /// A task is monitoring the waiting clients.
     watched: Cell<bool>,
-    /// Connections that were opened before then are not lent again.
+    /// Connections opened before this time are not reused.
     opened_after: Cell<Option<Instant>>,
-    /// So old a connection may become; zero if there is no limit.
+    /// The maximum age of a connection; zero for no limit.
     lifetime: Cell<Duration>,
     /// Enlarges the pool while new connections keep ending up in lock waits, so that the queue drains faster.
     extra_size: Cell<usize>,
     /// A lower size, and the start of the [`BACKOFF`] during which it applies.
     reduced_size: Cell<Option<(usize, Instant)>>,
-    /// Transactions of this worker on the node, those of all its pools.
+    /// This worker's transactions on the node, across all its pools.
     pub(crate) lent: Rc<Cell<u64>>,
-    /// What listens for the clients.
+    /// The shared listener of the pool's clients.
     listener: Mutex<Option<Rc<SharedListener>>>,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct Pool {
 enum Purpose {
     /// A client waits for one.
     Waited,
-    /// Clients may come.
+    /// In advance, for future clients.
     Ahead,
 }
 
@@ -90,7 +90,7 @@ pub(crate) enum CheckoutError {
     StatementTimeout,
 }
 
-/// So old the connections of a worker's pools may become.
+/// The maximum age of the connections in a worker's pools.
 fn lifetime(servers: &Servers) -> Duration {
     Duration::from_millis(servers.config().server_lifetime_ms)
 }
@@ -173,12 +173,12 @@ impl Pool {
         poll_fn(|cx| waiter.poll_grant(cx)).await
     }
 
-    /// Takes a connection back that was lent and is quiet, outside a transaction.
+    /// Releases a checked-out connection that is idle and outside a transaction.
     pub(crate) fn give_back(self: &Rc<Self>, server: Box<Connection>) {
         self.give_back_at(server, Instant::now());
     }
 
-    /// As [`give_back`](Self::give_back); `now` is the time, for whoever knows it.
+    /// Like [`give_back`](Self::give_back), for a caller that already has the current time `now`.
     pub(crate) fn give_back_at(self: &Rc<Self>, mut server: Box<Connection>, now: Instant) {
         if let Some(slot) = &server.slot {
             slot.note_return(server.cancel.pid(), now);
@@ -197,7 +197,7 @@ impl Pool {
         self.serve_waiting();
     }
 
-    /// Keeps a connection from all clients until the cancel requests have arrived that are on their way to it.
+    /// Withholds a connection from all clients until the cancel requests in flight for it have arrived.
     fn keep_apart(self: &Rc<Self>, server: Box<Connection>) {
         let Some(servers) = self.servers.upgrade() else { return };
         let pool = Rc::clone(self);
@@ -356,7 +356,7 @@ impl Pool {
         (!idle.is_empty()).then(|| idle.remove(0))
     }
 
-    /// Opens connections until there are so many, with the startup packet of a recent client.
+    /// Opens connections up to this number, with the startup packet of a recent client.
     pub(crate) fn fill(self: &Rc<Self>, least: usize) {
         let (Some(servers), Some(account)) = (self.servers.upgrade(), self.account.upgrade())
         else {
@@ -486,8 +486,7 @@ impl Pool {
             || self.opened_after.get().is_some_and(|after| server.opened <= after)
     }
 
-    /// Closes idle connections that have been so for too long, but for the `least` that there should be, or live for
-    /// too long, or have ended.
+    /// Closes connections that have been idle for too long (keeping at least `least`), are too old, or were terminated.
     pub(crate) fn sweep(self: &Rc<Self>, idle_max: Duration, least: usize) {
         let mut spare = self.slots.open().saturating_sub(least);
         let now = Instant::now();
@@ -503,20 +502,20 @@ impl Pool {
         self.serve_waiting();
     }
 
-    /// Closes all idle connections, and lets those that are lent end when they come back.
+    /// Closes all idle connections, and the checked-out ones when they are released.
     pub(crate) fn renew(self: &Rc<Self>) {
         self.opened_after.set(Some(Instant::now()));
         self.sweep(Duration::ZERO, 0);
     }
 
-    /// Closes the connections that nobody has now.
+    /// Closes the idle connections.
     pub(crate) fn close_idle(self: &Rc<Self>) {
         self.idle.borrow_mut().clear();
         self.sweep_listener();
         self.serve_waiting();
     }
 
-    /// Looks at the connections that nobody has now.
+    /// Visits the idle connections.
     pub(crate) fn each_idle(&self, mut look: impl FnMut(&Connection)) {
         self.idle.borrow().iter().for_each(|server| look(server));
     }
@@ -530,7 +529,7 @@ impl Pool {
         servers: &Rc<Servers>,
         account: &Rc<Account>,
     ) -> Result<Rc<SharedListener>, ConnectError> {
-        // Others who want it wait until it is there.
+        // Concurrent callers wait until it is open.
         let mut listener = self.listener.lock().await;
         if let Some(listener) = listener.as_ref().filter(|listener| !listener.is_lost()) {
             return Ok(Rc::clone(listener));
@@ -539,14 +538,14 @@ impl Pool {
         Ok(Rc::clone(listener.insert(opened)))
     }
 
-    /// Closes the shared listener when nobody listens.
+    /// Closes the shared listener if it has no subscribers.
     pub(crate) fn sweep_listener(&self) {
         if let Ok(mut listener) = self.listener.try_lock() {
             listener.take_if(|listener| listener.is_idle() && Rc::strong_count(listener) == 1);
         }
     }
 
-    /// Looks at the shared listener.
+    /// Visits the shared listener.
     pub(crate) fn see_listener<T>(&self, look: impl FnOnce(&SharedListener) -> T) -> Option<T> {
         let listener = self.listener.try_lock().ok()?;
         listener.as_ref().filter(|listener| !listener.is_lost()).map(|listener| look(listener))

@@ -13,7 +13,7 @@ use super::pending_responses::StatementId;
 pub(crate) struct PreparedStatements {
     known: HashMap<StatementId, StatementState>,
     clock: u64,
-    /// How many of them will be there.
+    /// The number of statements once all sent messages are processed.
     count: usize,
 }
 
@@ -23,11 +23,11 @@ struct StatementState {
     /// The time of its last use.
     used: u64,
     is_there: bool,
-    /// So many messages that prepare or drop it are not answered.
+    /// The number of outstanding messages that prepare or drop it.
     due: u32,
-    /// Whether it is there when they are done.
+    /// Whether it exists once those messages are processed.
     will_be: bool,
-    /// The request of which the last of them is a part.
+    /// The request that contains the last of those messages.
     request: u64,
 }
 
@@ -36,7 +36,7 @@ struct StatementState {
 pub(crate) enum PrepareAction {
     Nothing,
     Parse,
-    /// A Close in front of the Parse: whether the statement is there will be known too late.
+    /// A Close before the Parse, because it is not yet known whether the statement exists.
     CloseAndParse,
 }
 
@@ -54,12 +54,12 @@ impl PreparedStatements {
         }
     }
 
-    /// Whether it is there, or will be.
+    /// Whether the statement exists, or will exist.
     pub(crate) fn is_known(&self, id: StatementId) -> bool {
         self.known.get(&id).is_some_and(|known| known.will_be)
     }
 
-    /// What was needed is sent; `Nothing` changes nothing.
+    /// Records that the required messages were sent; `Nothing` changes nothing.
     pub(crate) fn send(&mut self, id: StatementId, request: u64, need: PrepareAction) {
         let messages = match need {
             PrepareAction::Nothing => return,
@@ -72,7 +72,7 @@ impl PreparedStatements {
         known.due += messages;
     }
 
-    /// The statement that went unused for longest, if more than `max` will be there: a request drops it.
+    /// If there will be more than `max` statements, the least recently used one, which the request then drops.
     pub(crate) fn evict(&mut self, max: usize, request: u64) -> Option<StatementId> {
         if self.count <= max.max(1) {
             return None;
@@ -91,7 +91,7 @@ impl PreparedStatements {
         known.due += 1;
     }
 
-    /// A message is answered: the statement is there now, or is not.
+    /// Records the response to a message, after which the statement exists or does not.
     pub(crate) fn answered(&mut self, id: StatementId, is_there: bool) {
         if let Some(known) = self.known.get_mut(&id) {
             known.is_there = is_there;
@@ -99,7 +99,7 @@ impl PreparedStatements {
         self.skipped(id);
     }
 
-    /// A message was not done.
+    /// Records that a message was skipped.
     pub(crate) fn skipped(&mut self, id: StatementId) {
         let Some(known) = self.known.get_mut(&id) else { return };
         known.due = known.due.saturating_sub(1);
@@ -114,7 +114,7 @@ impl PreparedStatements {
         }
     }
 
-    /// The server has dropped all that was there.
+    /// Records that the server has dropped all existing statements.
     pub(crate) fn all_dropped(&mut self) {
         self.known.retain(|_, known| {
             known.is_there = false;
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    /// What a client does next: uses a statement, fails, ends its request, or reads one more answer.
+    /// A client's next step: use a statement, fail, end its request, or read one more response.
     #[derive(Clone, Copy, Debug)]
     enum Step {
         Use(StatementId),
@@ -165,9 +165,9 @@ mod tests {
     }
 
     proptest! {
-        /// However requests and answers cross, no statement is missing or prepared twice but behind an error.
+        /// However requests and responses interleave, no statement is missing or prepared twice, except after an error.
         #[test]
-        fn what_is_used_is_there(steps in prop::collection::vec(step(), 0..200)) {
+        fn a_statement_is_always_prepared_before_use(steps in prop::collection::vec(step(), 0..200)) {
             const MAX: usize = 3;
             let (mut prepared, mut request) = (PreparedStatements::default(), 0);
             let mut way = std::collections::VecDeque::new();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_statement_that_went_unused_for_longest_goes() {
+    fn the_least_recently_used_statement_is_evicted() {
         let mut prepared = PreparedStatements::default();
         for id in [1, 2] {
             let need = prepared.need(id, 0);

@@ -28,19 +28,19 @@ pub(crate) enum EndRequest {
     Draining,
     /// An operator has ended it.
     Killed,
-    /// It does not hear any more what it listens to.
+    /// Its notifications can no longer be delivered.
     Deaf,
-    /// It may have missed something that it listens to: it ends as soon as nothing is under way, for in a transaction
-    /// nobody is told of anything. Whatever else it is told stands before that.
+    /// It may have missed notifications. It ends as soon as it is idle, because notifications are not delivered during
+    /// a transaction anyway. Any other request takes precedence.
     Missed,
 }
 
 /// How a session ended.
 pub(crate) struct Termination {
     pub(crate) by: EndedBy,
-    /// The client is told this last.
+    /// The final error for the client.
     pub(crate) last: bytes::Bytes,
-    /// It goes on at the next agent.
+    /// The session continues at the next agent.
     pub(crate) moves: bool,
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
     Failure { sqlstate: "57P01", message, hint: LOOK.to_owned() }
 }
 
-/// What a client is told whose transaction may have ended or not.
+/// The advice for a client whose transaction has an unknown outcome.
 pub(crate) const LOOK: &str = "Connect again. A transaction in progress was rolled back, unless its COMMIT had been \
      sent: in that case, check whether it took effect.";
 
@@ -108,17 +108,17 @@ pub(crate) enum Activity {
     Active,
 }
 
-/// Where a session's transaction goes that is at hand, or the last one.
+/// The route of a session's current or last transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// To any node that may be read from, or to the primary; never [`Endpoint::Split`].
     pub(crate) to: Endpoint,
-    /// It was taken for a read: the server does not let it write.
+    /// It was classified as a read, so the server rejects writes.
     pub(crate) guarded: bool,
 }
 
 impl Route {
-    /// As it is at an endpoint before anything is known of the transaction.
+    /// The default route of an endpoint, before anything is known about the transaction.
     pub(crate) fn at(endpoint: Endpoint) -> Self {
         let to = match endpoint {
             Endpoint::Read => Endpoint::Read,
@@ -128,7 +128,7 @@ impl Route {
     }
 }
 
-/// Who has a session: known from its beginning.
+/// The identity of a session's client, known from login.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Client {
     pub(crate) pid: u32,
@@ -153,19 +153,19 @@ pub(crate) struct SessionEntry {
     pub(crate) former_key: OnceCell<bytes::Bytes>,
     /// Why it keeps its server connection between transactions.
     pub(crate) pin: Cell<Option<&'static str>>,
-    /// The server connection that it has is its own, and in no pool.
+    /// Its server connection is dedicated, and not part of a pool.
     pub(crate) dedicated: Cell<bool>,
-    /// When it asked last for a server connection.
+    /// When it last requested a server connection.
     pub(crate) asked: Cell<Option<Instant>>,
     /// Since when it waits, with its server connection, for the primary's lease.
     pub(crate) stalled: Cell<Option<Instant>>,
     /// The agent stops: its next transaction is its last.
     pub(crate) is_leaving: Cell<bool>,
-    /// The agent is exchanged: it goes to the next one when its transaction has ended.
+    /// The agent is being replaced. The session moves to the next agent when its transaction has ended.
     pub(crate) is_moving: Cell<bool>,
-    /// Prepared statements that it has by name.
+    /// The number of its named prepared statements.
     pub(crate) prepared: Cell<usize>,
-    /// Its part in shared listeners, if it has ever listened.
+    /// Its subscription to shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
     /// Cancels its global commit or its wait for the catalog of effects, while one is in progress.
     pub(crate) commit: RefCell<Option<CancellationToken>>,
@@ -204,7 +204,7 @@ impl SessionEntry {
         }
     }
 
-    /// Tells the session; what ends it for good stands before what ends its transaction.
+    /// Notifies the session. A request to terminate it takes precedence over one to end its transaction.
     pub(crate) fn tell(&self, end: EndRequest) {
         match self.end.get() {
             Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
@@ -240,14 +240,14 @@ impl SessionEntry {
         }
     }
 
-    /// Has the session look what there is for it.
+    /// Wakes the session to check for pending work.
     pub(crate) fn wake(&self) {
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
     }
 
-    /// Whether another agent could go on with it: nothing of it is on a server between transactions.
+    /// Whether another agent could continue the session, because it has no server state between transactions.
     pub(crate) fn can_move(&self) -> bool {
         self.pin.get().is_none()
             && !self.dedicated.get()
@@ -260,13 +260,13 @@ impl SessionEntry {
         self.current.borrow().as_ref().map(|key| key.address.node)
     }
 
-    /// Whether it has a transaction on a node that is there because it takes the writes.
+    /// Whether it has a transaction on a node that was chosen because it accepts writes.
     pub(crate) fn is_writing_at(&self, node: NodeId) -> bool {
         self.route.get().to == Endpoint::Write && self.is_working_at(node)
     }
 
-    /// Whether it has a transaction on a node. One that keeps its connection between transactions does not count: it
-    /// cannot move, so nobody waits for it, except during a global commit.
+    /// Whether it has a transaction on a node. A session that keeps its connection between transactions cannot move and
+    /// is not waited for, so it counts only during a global commit.
     pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
         let is_pooled = self.pin.get().is_none() && !self.dedicated.get();
         self.activity.get() == Activity::Active
@@ -296,18 +296,18 @@ impl SessionEntry {
             && let Some((subscriber, listener)) = listener
             && Some(listener.node()) != primary
         {
-            // What is notified there is not what the write endpoint and the split one promise.
+            // The write and split endpoints promise the primary's notifications, which that node no longer has.
             subscriber.end(EndedBy::PrimaryChanged, primary_changed(primary));
         }
     }
 
-    /// What the session was told; it is woken when it is told more.
+    /// The pending request to the session, which is woken when another arrives.
     pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<EndRequest> {
         self.register(cx);
         self.end.get().or(self.missed.get().then_some(EndRequest::Missed))
     }
 
-    /// The session has let go of the old primary.
+    /// The session has released the old primary.
     pub(crate) fn settled(&self) {
         if let Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) = self.end.get() {
             self.end.set(None);

@@ -23,10 +23,10 @@ const PINS: [&str; 6] = [
     PREPARED,
 ];
 
-/// The setting by which a server refuses to write for whoever was taken for a reader.
+/// The setting that makes a server reject writes in a transaction classified as a read.
 const GUARD: &str = "default_transaction_read_only";
 
-/// The setting by which a server knows how its client writes.
+/// The setting for the client encoding.
 const ENCODING: &str = "client_encoding";
 const UTF8: &str = "SET client_encoding = 'UTF8'";
 
@@ -35,9 +35,9 @@ const UTF8: &str = "SET client_encoding = 'UTF8'";
 pub(crate) struct SessionState {
     /// Settings made by SET and the like.
     pub(crate) session: Settings,
-    /// What keeps the connection with its client.
+    /// Why the connection is pinned to its client.
     pub(crate) pin: Option<&'static str>,
-    /// What it listens to.
+    /// The channels that it listens on.
     pub(crate) channels: BTreeSet<String>,
 }
 
@@ -50,10 +50,10 @@ impl SessionState {
     }
 }
 
-/// Asks the server what the session of `user` has left; `names` are two-part settings that it may have made.
+/// Queries the state that the session of `user` has left. `names` are custom settings that it may have set.
 ///
 /// # Errors
-/// The connection broke, or the server refuses the question.
+/// The connection broke, or the server rejects the query.
 pub(crate) async fn look(
     server: &mut Connection,
     user: &str,
@@ -103,7 +103,7 @@ pub(crate) async fn look(
         }
     }
     if std::mem::take(&mut server.guarded) {
-        // A RESET ALL has taken it away, and with it what the client itself had set.
+        // RESET ALL removes the guard, and with it the client's own value.
         server.guarded = applied.remove(GUARD).is_some_and(|value| value == "on");
         let own = server.applied.get(GUARD).filter(|_| server.guarded).cloned();
         found.session.remove(GUARD);
@@ -178,7 +178,7 @@ pub(crate) async fn read_custom(
     true
 }
 
-/// Asks a connection whose client may speak another encoding, which it has again afterwards.
+/// Queries a connection whose client may use another encoding, and restores that encoding afterward.
 async fn ask_in_utf8(
     server: &mut Connection,
     sql: &str,
@@ -197,12 +197,12 @@ async fn ask_in_utf8(
     Ok(rows)
 }
 
-/// The encoding in which the client of a connection speaks, if it is not that of the router's own texts.
+/// The client encoding of a connection, if it differs from that of the router's own statements.
 fn other_encoding(server: &Connection) -> Option<String> {
     server.reported.get(ENCODING).filter(|encoding| *encoding != "UTF8").cloned()
 }
 
-/// Takes all settings back that a session has made, but for its role.
+/// Resets all settings of a session, except its role.
 ///
 /// # Errors
 /// The connection broke.
@@ -272,10 +272,10 @@ fn reveal_guard(server: &mut Connection) {
     }
 }
 
-/// Gives a connection these settings; `guarded` also that it refuses to write.
+/// Applies these settings to a connection. If `guarded`, also makes it read-only.
 ///
 /// # Errors
-/// The connection broke, or the server refuses one of them; none is made then.
+/// The connection broke, or the server rejects a setting; none is applied in that case.
 pub(crate) async fn restore(
     server: &mut Connection,
     wanted: &Rc<Settings>,
@@ -283,7 +283,7 @@ pub(crate) async fn restore(
     interner: &Interner,
 ) -> Result<(), QueryError> {
     let (mut sql, mut applied) = (String::new(), Rc::clone(&server.applied));
-    // Where the guard is, the client's own value is not.
+    // The guard replaces the client's own value.
     let is_hidden = applied.get(GUARD) != wanted.get(GUARD);
     if server.guarded && (!guarded || is_hidden) {
         sql.push_str("RESET default_transaction_read_only;");
@@ -291,7 +291,7 @@ pub(crate) async fn restore(
         reveal_guard(server);
     }
     if other_encoding(server).is_some() && !Rc::ptr_eq(&applied, wanted) {
-        // The server would read the values in the encoding of the client before.
+        // The server would read the values in the previous client's encoding.
         server.ask(UTF8).await?;
         Rc::make_mut(&mut applied).insert(ENCODING.to_owned(), "UTF8".to_owned());
     }
@@ -302,7 +302,7 @@ pub(crate) async fn restore(
     }
     server.applied = Rc::clone(wanted);
     if guarded && !server.guarded {
-        // The client is not told: to it its transactions are as it has set them.
+        // The change is hidden from the client, which sees its own setting.
         let reported = Rc::clone(&server.reported);
         server.ask("SET default_transaction_read_only = on").await?;
         (server.reported, server.guarded) = (reported, true);

@@ -11,7 +11,7 @@ use synapsedb_pg::quote;
 /// Settings by name, as `set_config` takes them (in the units of `pg_settings.setting`).
 pub(crate) type Settings = BTreeMap<String, String>;
 
-/// The settings that decide what may be set: they are reset first and set last.
+/// The settings that determine the privileges to set others. They are reset first and set last.
 const AUTHORITY: [&str; 2] = ["session_authorization", "role"];
 
 pub(crate) const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
@@ -22,13 +22,13 @@ pub(crate) fn is_local_scope(value: &str) -> bool {
     value.is_empty() || value.eq_ignore_ascii_case("local")
 }
 
-/// Makes equal settings the same value, so that the hot path compares addresses.
+/// Interns equal settings, so that the hot path compares addresses.
 #[derive(Debug, Default)]
 pub(crate) struct Interner {
     known: RefCell<HashSet<Rc<Settings>>>,
 }
 
-/// With this many values known, those that nobody holds are dropped before one is added.
+/// At this number of values, unreferenced ones are dropped before another is added.
 const SWEEP_AT: usize = 256;
 
 impl Interner {
@@ -45,7 +45,7 @@ impl Interner {
         settings
     }
 
-    /// The same settings but for one.
+    /// The same settings with one changed.
     pub(crate) fn with(&self, settings: &Settings, name: &str, value: &str) -> Rc<Settings> {
         let mut changed = settings.clone();
         changed.insert(name.to_owned(), value.to_owned());
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_settings_are_one_value() {
+    fn equal_settings_are_interned_once() {
         let interner = Interner::default();
         let first = interner.intern(settings(&[("a", "1")]));
         assert!(Rc::ptr_eq(&first, &interner.intern(settings(&[("a", "1")]))));
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_difference_is_what_must_be_said() {
+    fn difference_sets_and_resets_only_changed_parameters() {
         let none = Settings::new();
         let one = settings(&[("TimeZone", "UTC"), ("my.x", "it's")]);
         assert_eq!(difference(&one, &one), "");
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_left_before_and_taken_after() {
+    fn the_role_is_reset_before_and_set_after_other_parameters() {
         let plain = settings(&[("work_mem", "64")]);
         let role = settings(&[("role", "a"), ("work_mem", "64")]);
         let other = settings(&[("role", "a"), ("work_mem", "65")]);

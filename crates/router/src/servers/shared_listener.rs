@@ -22,23 +22,23 @@ use super::pool::Pool;
 use super::subscriber::Subscriber;
 use crate::wire::messages;
 
-/// Channels of one statement: what is sent to the server must fit into the socket, or each might wait for the other.
+/// The number of channels per statement. The statement must fit into the socket buffer, or both sides could block.
 const STEP_MAX: usize = 100;
 /// The longest message that a listener is sent; a notification has less than 8,000 bytes.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
 /// A command for the task of a shared listener.
 enum ListenerCommand {
-    /// Make the server's session listen to what the registry says, and answer when it does.
+    /// Make the server session listen on the registry's channels, and respond when it does.
     Follow(oneshot::Sender<()>),
 }
 
 /// Why a shared listener cannot take over a client's channels.
 #[derive(Debug)]
 pub(crate) enum SubscribeError {
-    /// The listener would have too many.
+    /// The listener would have too many channels.
     Full,
-    /// It was lost.
+    /// The listener's connection was lost.
     Lost,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct SharedListener {
     key: Rc<CancelKey>,
     /// The channel of its tokens, which no other listener has.
     pub(crate) post: String,
-    /// The `client_encoding` in which it hears.
+    /// The `client_encoding` of its notifications.
     pub(crate) encoding: Option<String>,
     registry: RefCell<Registry<u32>>,
     subscribers: RefCell<HashMap<u32, Rc<Subscriber>>>,
@@ -103,7 +103,7 @@ impl SharedListener {
         Ok(listener)
     }
 
-    /// How it is reached, and the server's process id of it.
+    /// Its cancel key, with the process ID of its backend.
     pub(crate) fn key(&self) -> &CancelKey {
         &self.key
     }
@@ -120,12 +120,12 @@ impl SharedListener {
         self.registry.borrow().is_empty()
     }
 
-    /// Its clients and their channels, counted.
+    /// The numbers of its clients and their channels.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.subscribers.borrow().len(), self.registry.borrow().channels())
     }
 
-    /// A new mark for the queue of notifications.
+    /// A new token for the notification queue.
     pub(crate) fn token(&self) -> Token {
         self.tokens.set(self.tokens.get() + 1);
         self.tokens.get()
@@ -146,7 +146,7 @@ impl SharedListener {
     /// Listens to a client's channels, which are delivered to it from the token on.
     ///
     /// # Errors
-    /// They are too many, or the connection is lost; nothing is changed then.
+    /// There are too many channels, or the connection is lost; nothing is changed.
     pub(crate) async fn join(
         &self,
         subscriber: &Rc<Subscriber>,
@@ -172,7 +172,7 @@ impl SharedListener {
         Err(SubscribeError::Lost)
     }
 
-    /// Undoes what a client has joined from this token on.
+    /// Removes the channels that a client joined with this token.
     pub(crate) fn give_up(&self, member: u32, from: Token) {
         self.registry.borrow_mut().leave(member, Some(from));
         if self.registry.borrow().count_of(member) == 0 {
@@ -180,15 +180,15 @@ impl SharedListener {
         }
     }
 
-    /// A client does not listen any more.
+    /// Unsubscribes a client.
     pub(crate) fn leave(&self, member: u32) {
         self.registry.borrow_mut().leave(member, None);
         self.subscribers.borrow_mut().remove(&member);
-        // What nobody listens to is not heard; nobody waits for that.
+        // Unused channels are dropped without waiting for the result.
         let _ = self.orders.send(ListenerCommand::Follow(oneshot::channel().0));
     }
 
-    /// A client's delivery ends with this token; the answer comes when everything in front of it is delivered.
+    /// Ends a client's delivery at this token. The result arrives when all earlier notifications are delivered.
     pub(crate) fn end_at(&self, member: u32, token: Token) -> oneshot::Receiver<()> {
         let (ended, end) = oneshot::channel();
         self.registry.borrow_mut().end_at(member, Some(token));
@@ -211,12 +211,12 @@ impl SharedListener {
         self.registry.borrow().count_of(member)
     }
 
-    /// Whether a client gets here what the channel brings.
+    /// Whether this listener delivers the channel to a client.
     pub(crate) fn delivers(&self, member: u32, channel: &str) -> bool {
         self.registry.borrow().delivers(member, channel)
     }
 
-    /// A notification came.
+    /// A notification has arrived.
     fn heard(&self, body: &[u8]) {
         let Some((_, channel, payload)) = channels::parse(body) else { return };
         if channel == self.post {
@@ -250,7 +250,7 @@ impl SharedListener {
         }
     }
 
-    /// The connection is gone: whoever listens may have missed something.
+    /// The connection was lost, so subscribers may have missed notifications.
     fn is_gone(&self, why: &str) {
         self.lost.set(true);
         tracing::warn!(node = %self.node(), "router: a shared LISTEN connection was lost: {why}");
@@ -307,7 +307,7 @@ enum Event {
     Message(std::io::Result<(u8, Bytes)>),
 }
 
-/// What is being changed in the server's session.
+/// A change of the server session that is in progress.
 #[derive(Default)]
 struct Step {
     in_progress: Option<(Vec<String>, Vec<String>)>,
@@ -320,7 +320,7 @@ impl Step {
         self.in_progress.is_none()
     }
 
-    /// Begins the next step, or answers those who wait.
+    /// Starts the next step, or responds to the waiters.
     async fn advance(
         &mut self,
         listener: &SharedListener,
@@ -367,7 +367,7 @@ impl Step {
             }
             _ => {}
         }
-        // What it says last, before it closes.
+        // The server's final error before it closes the connection.
         match self.failed.take() {
             Some(failed) if tag == backend::ERROR_RESPONSE && self.in_progress.is_none() => {
                 Err(anyhow::Error::msg(failed))

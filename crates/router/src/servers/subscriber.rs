@@ -11,21 +11,21 @@ use super::shared_listener::SharedListener;
 use crate::metrics::EndedBy;
 use crate::wire::messages::Failure;
 
-/// So many bytes are put out at once, or one notification.
+/// The number of bytes written at a time, but at least one notification.
 const PART_BYTES: usize = 64 * 1024;
 
-/// The part of a session that listens; made when it listens for the first time.
+/// The notification state of a session, created at its first LISTEN.
 pub(crate) struct Subscriber {
     entry: Weak<SessionEntry>,
     pid: u32,
-    /// The listener that has its channels; `None` while they are on a server connection that it has, or there are none.
+    /// The listener that has its channels; `None` if they are on its own server connection, or there are none.
     listener: RefCell<Option<Rc<SharedListener>>>,
-    /// What it has not been told yet.
+    /// The undelivered notifications.
     mail: RefCell<VecDeque<Rc<[u8]>>>,
-    /// The size of that.
+    /// Their total size.
     bytes: Cell<usize>,
     bytes_max: usize,
-    /// The transaction at hand has said something about channels without having them.
+    /// The current transaction has referred to channels without having them on its connection.
     pub(crate) passed: Cell<bool>,
     /// Why the session must end.
     deaf: RefCell<Option<(EndedBy, Failure)>>,
@@ -73,7 +73,7 @@ impl Subscriber {
         self.listener.borrow().as_ref().is_some_and(|listener| listener.delivers(self.pid, channel))
     }
 
-    /// A notification for the client, as a whole message.
+    /// Queues a notification for the client, as a complete message.
     pub(crate) fn tell(&self, message: &Rc<[u8]>) {
         if self.deaf.borrow().is_some() {
             return;
@@ -94,7 +94,7 @@ impl Subscriber {
         !self.mail.borrow().is_empty()
     }
 
-    /// Puts some of what it was told out.
+    /// Moves some of the queued notifications to the output.
     pub(crate) fn take_some(&self, out: &mut Vec<u8>) {
         let mut mail = self.mail.borrow_mut();
         while out.len() < PART_BYTES
@@ -108,7 +108,7 @@ impl Subscriber {
         }
     }
 
-    /// Puts all of it out.
+    /// Moves all queued notifications to the output.
     pub(crate) fn take_all(&self, out: &mut Vec<u8>) {
         for message in std::mem::take(&mut *self.mail.borrow_mut()) {
             out.extend_from_slice(&message);
@@ -116,7 +116,7 @@ impl Subscriber {
         self.bytes.set(0);
     }
 
-    /// The session must end, for it does not hear any more, or not what it should.
+    /// Ends the session, because it no longer receives the notifications that it should.
     pub(crate) fn end(&self, by: EndedBy, failure: Failure) {
         self.tell_end(EndRequest::Deaf, by, failure);
     }
@@ -152,7 +152,7 @@ impl Subscriber {
 const MISSED: &str =
     "Connect again, LISTEN again, and then check for changes that might have been missed.";
 
-/// The connection that listened is gone.
+/// The error for a lost listening connection.
 pub(crate) fn lost(node: NodeId, why: &str) -> Failure {
     Failure {
         sqlstate: "57P01",

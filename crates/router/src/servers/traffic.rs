@@ -12,19 +12,19 @@ use synapsedb_core::ids::NodeId;
 use super::account::add;
 use crate::config::Endpoint;
 
-/// Buckets of a histogram, but for the last, which has no bound.
+/// The number of histogram buckets, excluding the last, which is unbounded.
 pub(crate) const BUCKETS: usize = 24;
-/// The bound of the first bucket; each next one is twice as long.
+/// The bound of the first bucket; each further bound is twice the previous one.
 const FIRST_BOUND_US: u64 = 16;
 
-/// How often something took how long.
+/// A histogram of durations.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     counts: [Cell<u64>; BUCKETS + 1],
     sum_us: Cell<u64>,
 }
 
-/// A histogram at one moment.
+/// A snapshot of a histogram.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Times {
     pub(crate) counts: [u64; BUCKETS + 1],
@@ -81,14 +81,14 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// A client has got a server connection.
+    /// Records the checkout of a server connection.
     pub(crate) fn begin(&self) {
         add(&self.total, 1);
         add(&self.current, 1);
         self.current_max.set(self.current_max.get().max(self.current.get()));
     }
 
-    /// It has let go of it; so many bytes came from the client and went to it.
+    /// Records its release, with the bytes received from and sent to the client.
     pub(crate) fn end(&self, received: u64, sent: u64) {
         self.current.set(self.current.get().saturating_sub(1));
         add(&self.received, received);
@@ -116,7 +116,7 @@ impl Flow {
     }
 }
 
-/// A flow at one moment.
+/// A snapshot of a flow.
 #[derive(Clone, Debug)]
 pub(crate) struct FlowTotals {
     pub(crate) endpoint: Endpoint,
@@ -125,19 +125,19 @@ pub(crate) struct FlowTotals {
     pub(crate) durations: Times,
 }
 
-/// What was counted of a flow.
+/// The counters of a flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct FlowCounts {
     /// Clients that have a server connection now.
     pub(crate) current: u64,
-    /// The most at once; of several workers the sum of theirs.
+    /// The peak number; for several workers, the sum of their peaks.
     pub(crate) current_max: u64,
-    /// How often a client got one.
+    /// The number of checkouts.
     pub(crate) total: u64,
-    /// Bytes from clients, of what has ended.
+    /// Bytes from clients, in completed checkouts.
     pub(crate) received: u64,
-    /// Bytes to clients, of what has ended.
+    /// Bytes to clients, in completed checkouts.
     pub(crate) sent: u64,
 }
 
@@ -151,7 +151,7 @@ impl FlowCounts {
     }
 }
 
-/// All that passes a worker.
+/// All traffic of a worker.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     flows: RefCell<Vec<Rc<Flow>>>,
@@ -159,7 +159,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// There are as many for each node as endpoints.
+    /// Each node has one flow per endpoint.
     pub(crate) fn flow(&self, endpoint: Endpoint, node: NodeId) -> Rc<Flow> {
         let mut flows = self.flows.borrow_mut();
         let known = flows.iter().find(|flow| flow.node == node && flow.endpoint == endpoint);

@@ -12,17 +12,17 @@ use super::deadlock_victims::DeadlockVictims;
 use super::outages::Outages;
 use crate::wire::handover::Ticket;
 
-/// What a worker is told from outside.
+/// A command for a worker.
 pub(crate) enum Command {
-    /// Cancel what a session works on, if the secret is right; answers when the server has been told.
+    /// Cancel a session's running statement if the secret matches; responds when the server has been notified.
     Cancel { pid: u32, key: Bytes, done: oneshot::Sender<()> },
     /// Cancel the global commit of the session whose dedicated server connection has this BackendKeyData body.
     CancelCommit(Bytes, oneshot::Sender<()>),
-    /// Publish what goes on; answers when that is done.
+    /// Publish a snapshot; responds when done.
     Look(oneshot::Sender<()>),
-    /// Carry out an order; answers when it is done.
+    /// Execute an admin command; responds when done.
     Order(AdminCommand, oneshot::Sender<u64>),
-    /// Look at what has been idle for too long, and publish what goes on.
+    /// Check for idle timeouts, and publish a snapshot.
     Sweep,
     /// Serve a client of the former agent.
     Adopt(Ticket, OwnedFd),
@@ -31,37 +31,37 @@ pub(crate) enum Command {
 /// An operation on databases, roles or sessions that every worker performs; `None` means all databases.
 #[derive(Clone, Debug)]
 pub(crate) enum AdminCommand {
-    /// Lets no transaction begin, and closes server connections as they become free.
+    /// Holds new transactions, and closes server connections as they are released.
     Pause(Option<String>),
-    /// As [`AdminCommand::Pause`], and ends the clients' sessions at once.
+    /// Like [`AdminCommand::Pause`], and also ends the clients' sessions immediately.
     Kill(Option<String>),
     Resume(Option<String>),
-    /// Closes server connections as they become free; new ones take their place.
+    /// Closes server connections as they are released, so that new ones replace them.
     Reconnect(Option<String>),
-    /// Changes nothing: tells how many server connections are open.
+    /// Counts the open server connections.
     Count(Option<String>),
     Disable(String),
     Enable(String),
     /// Ends the session of one client.
     KillClient(u32),
-    /// Closes the connections to a database that nobody has now.
+    /// Closes the idle connections to a database.
     CloseIdle(String),
     /// Closes the idle connections of one role, or of all, and shrinks their busy pools for a moment.
     CloseIdleOf(Option<String>),
-    /// Changes nothing: tells how many transactions that may write are open on a node.
+    /// Counts the open transactions on a node that may write.
     Writing(NodeId),
-    /// The same of all transactions.
+    /// The same for all transactions.
     Working(NodeId),
-    /// The same of those on any node that were asked for longer ago than this.
+    /// Counts the transactions on any node that were requested longer ago than this.
     Lasting(Duration),
     /// Counts the transactions that depend on the shard map of a database.
     ShardUsers(synapsedb_core::database::DatabaseId),
-    /// Goes by the configuration that is in force now.
+    /// Applies the active configuration.
     Reload,
 }
 
 impl AdminCommand {
-    /// Whether it is about a database.
+    /// Whether it applies to a database.
     pub(crate) fn is_about(&self, database: &str) -> bool {
         let name = match self {
             Self::Pause(name)
@@ -91,7 +91,7 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// So many workers, and for each what it is told.
+    /// Creates this many workers, each with its command receiver.
     pub(crate) fn new(count: usize) -> (Self, Vec<mpsc::UnboundedReceiver<Command>>) {
         let (commands, told) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let (outages, backends, deadlock_victims) = Default::default();
@@ -102,17 +102,17 @@ impl Workers {
         self.commands.len()
     }
 
-    /// Has every worker carry out an order; the sum of what they answer.
+    /// Has every worker execute an admin command, and returns the sum of their results.
     pub(crate) async fn order(&self, order: &AdminCommand) -> u64 {
         self.ask(|done| Command::Order(order.clone(), done)).await.into_iter().sum()
     }
 
-    /// Has every worker publish what goes on.
+    /// Has every worker publish a snapshot.
     pub(crate) async fn look(&self) {
         self.ask(Command::Look).await;
     }
 
-    /// Has every worker look at what has been idle for too long.
+    /// Has every worker check for idle timeouts.
     pub(crate) fn sweep(&self) {
         for worker in &self.commands {
             // A worker that has ended has nothing left to sweep.
@@ -120,7 +120,7 @@ impl Workers {
         }
     }
 
-    /// Has a worker cancel what one of its sessions works on, if the key is right.
+    /// Has a worker cancel the running statement of one of its sessions, if the key matches.
     pub(crate) async fn cancel(&self, worker: u16, pid: u32, key: Bytes) {
         let worker = self.of(worker);
         let (done, answered) = oneshot::channel();
@@ -139,12 +139,12 @@ impl Workers {
         let _ = self.of(ticket.worker).send(Command::Adopt(ticket, client));
     }
 
-    /// The former agent may have had more of them.
+    /// The former agent may have had more workers.
     fn of(&self, worker: u16) -> &mpsc::UnboundedSender<Command> {
         &self.commands[usize::from(worker) % self.commands.len()]
     }
 
-    /// Tells all of them at once; what those answer that have not ended.
+    /// Sends a command to all workers concurrently, and returns the responses of those still running.
     async fn ask<T>(&self, command: impl Fn(oneshot::Sender<T>) -> Command) -> Vec<T> {
         let mut answers = Vec::with_capacity(self.commands.len());
         for worker in &self.commands {

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::database::DatabaseId;
 
 use super::worker::Worker;
@@ -50,6 +51,15 @@ impl SessionContext {
     pub(super) fn try_use_shard_map(&self) -> bool {
         self.entry.uses_shard_map.set(!self.is_held_by_move());
         self.entry.uses_shard_map.get()
+    }
+
+    /// The two-phase commit coordinator of its database, if that is replicated.
+    pub(super) async fn transactions(&self) -> Option<Arc<dyn TransactionService>> {
+        let (cluster, database) = (self.cluster(), &self.account.database);
+        match cluster.additional(database) {
+            Some(additional) => additional.transactions().await,
+            None => cluster.transactions.clone().filter(|_| cluster.is_main(database)),
+        }
     }
 
     /// The identifier of its database, if that is replicated.

@@ -30,9 +30,9 @@ const EXAMINED_BYTES_MAX: usize = 64 * 1024;
 
 /// The result of processing server input.
 pub(crate) struct Output<'a> {
-    /// What goes to the client.
+    /// The bytes for the client.
     pub(super) onward: &'a [u8],
-    /// How many bytes were used up; the rest is the beginning of a message.
+    /// The number of bytes consumed; the rest is an incomplete message.
     pub(super) used: usize,
 }
 
@@ -192,7 +192,7 @@ impl ResponseForwarder<'_> {
                     )
                 })
             }
-            // A client that listens keeps its connection; to all others it is the leftover of somebody else's.
+            // A listening client keeps its connection. For any other client, this is a leftover of a previous client.
             backend::NOTIFICATION_RESPONSE if !self.may_listen() => Action::Drop,
             backend::NOTIFICATION_RESPONSE
                 if listen::is_delivered_elsewhere(self.context, body) =>
@@ -237,7 +237,10 @@ impl ResponseForwarder<'_> {
 
     fn notice(&mut self, body: &[u8]) -> Action {
         if messages::error_field(body, b'C') == Some(shards::NEEDS_VOTES) {
-            self.commit.scope.suspect();
+            match messages::error_field(body, b'c') {
+                Some(_) => self.shards.note_lock_request(self.context),
+                None => self.commit.scope.suspect(),
+            }
             return Action::Drop;
         }
         match self.commit.warnings.error_for(body) {
@@ -251,9 +254,28 @@ impl ResponseForwarder<'_> {
         }
     }
 
-    /// Whether a message waits until the agent or a second connection has confirmed a commit.
+    /// Whether the current ReadyForQuery waits until other nodes have locked the rows of its request. If the
+    /// server has received more, the locks are taken after that.
+    fn awaits_row_locks(&mut self, server: &Connection) -> bool {
+        let waits = self.shards.row_locks.is_due()
+            && server.expected.readies() == 1
+            && server.expected.cycles() == 1
+            && server.trailing_call.is_none()
+            && !self.client.inbox.is_batch_open()
+            && !self.client.inbox.is_passing()
+            && !self.client.pacing.must_rerun()
+            && !self.commit.wrapper.is_ending()
+            && !self.commit.scope.has_responded();
+        if waits {
+            self.shards.row_locks.withhold_ready();
+        }
+        waits
+    }
+
+    /// Whether a message waits for the confirmation of row locks or of a commit.
     fn awaits_confirmation(&mut self, server: &Connection, tag: u8, body: &[u8]) -> bool {
         match (tag, body) {
+            (backend::READY_FOR_QUERY, b"T") if self.awaits_row_locks(server) => true,
             (backend::NOTICE_RESPONSE, _) => {
                 self.commit.awaits_confirmation(self.context, server, body)
             }
@@ -326,7 +348,7 @@ impl ResponseForwarder<'_> {
             is_ending: self.is_ending,
             needs_token: reports_token
                 || self.commit.scope.changes_default()
-                || self.shards.primary_locks.is_releasing() && self.client.inbox.is_empty(),
+                || self.shards.is_releasing_locks() && self.client.inbox.is_empty(),
             is_global_commit: self.commit.scope.has_responded(),
         };
         match self.completion.withholds_ready(self.context, self.settings, &end) {
@@ -416,7 +438,7 @@ impl ResponseForwarder<'_> {
             server.fatal = Some(message.into());
             return Action::Drop;
         }
-        // "cached plan must not change result type": who prepares the text again gets a new plan.
+        // "cached plan must not change result type": preparing the statement again yields a new plan.
         let is_stale = messages::error_field(body, b'C') == Some("0A000")
             && messages::error_field(body, b'R') == Some("RevalidateCachedQuery");
         if is_stale {
@@ -509,7 +531,7 @@ impl ResponseForwarder<'_> {
             self.statements.named.clear_used();
             self.commit.marking.responded(status, self.client.inbox.is_batch_open());
             self.commit.scope.responded(status);
-            self.shards.responded();
+            self.shards.responded(status);
         }
         self.statements.named.settle();
         let is_idle = status == b'I' && is_last && !self.client.inbox.is_batch_open();
@@ -536,7 +558,7 @@ impl ResponseForwarder<'_> {
     }
 }
 
-/// The messages whose content matters here; all others pass by their length.
+/// The messages whose content is examined; all others are forwarded by their length.
 fn is_examined(tag: u8) -> bool {
     matches!(
         tag,

@@ -46,13 +46,13 @@ struct Subscription {
 
 /// Which connection listens on a client's channels after a transaction.
 enum ChannelOwner {
-    /// Nothing on it is the client's any more.
+    /// The shared listener; the server connection no longer has any of the client's channels.
     Shared,
     /// The server connection, which is pinned for this reason.
     Kept(&'static str),
 }
 
-/// A transaction of these traits must run where its client's channels are.
+/// Whether a transaction with these traits must run on a connection that has its client's channels.
 fn needs_channels(flags: Flags) -> bool {
     flags.has(Flags::BEGIN.with(Flags::CHANNELS))
 }
@@ -96,7 +96,7 @@ impl ChannelTransfer<'_> {
         }
     }
 
-    /// Hands the client's channels from the shared listener to a connection; whether that was done.
+    /// Transfers the client's channels from the shared listener to a connection, and returns whether it did.
     async fn channels_to(
         &mut self,
         server: &mut Connection,
@@ -146,11 +146,11 @@ impl ChannelTransfer<'_> {
         Ok(true)
     }
 
-    /// A transaction has ended on a connection that listens to `found` in the end; `pin` keeps it with the client
-    /// anyway. What keeps it now.
+    /// Handles the end of a transaction on a connection that now listens on `found`. `pin` is any other reason to pin
+    /// it. Returns the resulting pin reason.
     ///
     /// # Errors
-    /// A connection was lost on the way, or the session would have to listen on two nodes.
+    /// A connection was lost during the transfer, or the session would have to listen on two nodes.
     pub(super) async fn place_channels(
         &mut self,
         server: &mut Connection,
@@ -280,7 +280,7 @@ impl ChannelTransfer<'_> {
     }
 }
 
-/// A client knows its own notifications by its process id, which is not the server's.
+/// A client recognizes its own notifications by its process ID, which differs from the backend's.
 pub(super) fn own_notification(
     context: &SessionContext,
     server: &Connection,
@@ -357,7 +357,7 @@ fn message_needs_channels(
     }
 }
 
-/// Whether a message must wait for a transaction of its own, in which the client's channels are where it runs.
+/// Whether a message must wait for a new transaction on a connection that has the client's channels.
 pub(super) fn must_wait(
     context: &SessionContext,
     client: &ClientStream,
@@ -374,7 +374,7 @@ pub(super) fn must_wait(
         return false;
     }
     let is_between = client.is_between_requests(server) && !server.expected.is_copying();
-    // Else it is in the middle of something that it must not be kept from.
+    // Otherwise the client is in the middle of a request that must not be held up.
     let waits = is_between && server.expected.cycles() > 0;
     subscriber.passed.set(!waits);
     waits

@@ -8,12 +8,12 @@ const SESSION_BITS: u32 = 19;
 const WORKER_BITS: u32 = 3;
 const NODE_BITS: u32 = 9;
 
-/// Sessions of one worker that can be told apart.
+/// The number of distinct session IDs per worker.
 pub(crate) const SESSIONS_MAX: u32 = 1 << SESSION_BITS;
-/// Workers of one agent that can be told apart.
+/// The number of distinct worker IDs per agent.
 pub(crate) const WORKERS_MAX: u16 = 1 << WORKER_BITS;
 
-/// Whose session it is.
+/// The agent and worker that own a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     /// The slot of the agent's node.
@@ -27,7 +27,7 @@ pub(crate) fn make(node: NodeId, worker: u16, session: u32) -> u32 {
     (node << (SESSION_BITS + WORKER_BITS)) | (worker << SESSION_BITS) | (session % SESSIONS_MAX)
 }
 
-/// Whose session this is; `None` for the process id of a server.
+/// The owner of a session; `None` for the process ID of a server.
 pub(crate) fn owner(pid: u32) -> Option<Owner> {
     let slot = pid >> (SESSION_BITS + WORKER_BITS);
     let worker = (pid >> SESSION_BITS) % u32::from(WORKERS_MAX);
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_id_names_its_owner_and_is_no_servers() {
+    fn a_process_id_encodes_its_owner_and_exceeds_any_server_pid() {
         for (node, worker, session) in [(1, 0, 0), (3, 7, SESSIONS_MAX - 1), (16, 2, 77)] {
             let pid = make(NodeId::new(node).unwrap(), worker, session);
             assert!(pid >= 1 << 22, "{pid}");

@@ -32,7 +32,7 @@ pub(super) const fn remove_comments<const BYTES: usize>(sql: &str) -> ([u8; BYTE
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_lines_of_comments_are_removed() {
+    fn only_whole_line_comments_are_removed() {
         const SQL: &str = without_comments!("-- é\nselect '--',\n-- b\n  1 - -1\n--");
         assert_eq!(SQL, "select '--',\n  1 - -1\n");
     }

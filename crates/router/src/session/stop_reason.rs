@@ -26,6 +26,8 @@ pub(crate) enum StopReason {
     Move(MoveAction),
     /// The next request waits for its shards.
     Placement(ShardWait),
+    /// The response to a request waits until other nodes have locked its rows.
+    RowLocks,
     /// The next request needs an endpoint bracket that its own connection cannot open.
     NeedsBracket,
     /// The next request waits for the replication of a database to start or to stop.

@@ -24,28 +24,28 @@ use crate::servers::Servers;
 use crate::servers::session_entry::SessionEntry;
 use crate::servers::traffic::Traffic;
 
-/// What one read takes at most, in bytes.
+/// The maximum size of one read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
-/// While the other clients wait for the next agent.
+/// The shorter timeout while other clients wait for the next agent.
 const HURRIED_FAREWELL: Duration = Duration::from_millis(20);
 
 /// The worker, as its sessions see it; everything that belongs to one client is in its session.
 pub(crate) struct Worker {
     pub(crate) servers: Rc<Servers>,
     pub(crate) routes: Rc<Routes>,
-    /// Asked for each query.
+    /// Read for each query.
     config: RefCell<CachedConfig>,
-    /// Its place among the workers of this agent.
+    /// Its index among the workers of this agent.
     index: u16,
     pub(crate) statements: Statements,
-    /// What the clients' texts may do.
+    /// The cached traits of the clients' queries.
     texts: RefCell<TraitsCache>,
     pub(super) markers: Markers,
     pub(crate) sessions: RefCell<HashMap<u32, Rc<SessionEntry>>>,
     pub(crate) traffic: Traffic,
-    /// Where bytes are read to, for the moment in which they are looked at.
+    /// The read buffer, used only while the bytes are examined.
     pub(super) scratch: RefCell<Box<[u8]>>,
-    /// Where bytes are put together that do not go on as they came.
+    /// The buffer for bytes that are modified before they are forwarded.
     pub(super) spliced: RefCell<Vec<u8>>,
     /// The digests of statements whose transactions later needed the primary.
     pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
@@ -80,17 +80,17 @@ impl Worker {
             analyses: RefCell::default(),
             permit_statement: OnceCell::new(),
             catalogs: Catalogs::default(),
-            // Not where those of the agent before began, which may be handed over.
+            // Start elsewhere than the previous agent, whose sessions may be handed over.
             next_session: Cell::new(rand::random()),
         }
     }
 
-    /// The configuration that is in force at this moment.
+    /// The active configuration.
     pub(crate) fn config(&self) -> Guard<Arc<Config>> {
         self.servers.config()
     }
 
-    /// A request up to this size is looked at as a whole.
+    /// A request up to this size is examined in full.
     pub(super) fn query_bytes_max(&self) -> usize {
         self.config.borrow_mut().load().query_bytes_max
     }
@@ -100,12 +100,12 @@ impl Worker {
         Duration::from_millis(self.config.borrow_mut().load().split_names_max_age_ms)
     }
 
-    /// What a text may do.
+    /// The traits of a query string.
     pub(super) fn traits(&self, text: &[u8]) -> Flags {
         self.texts.borrow_mut().traits(text)
     }
 
-    /// How long is waited for a client to take the last message.
+    /// How long to wait for a client to receive the final message.
     pub(crate) fn farewell(&self) -> Duration {
         match self.routes.cluster.handover.begun.is_cancelled() {
             true => HURRIED_FAREWELL,
@@ -113,7 +113,7 @@ impl Worker {
         }
     }
 
-    /// A number for a new session, its process id as the client sees it: it says whom to ask for a cancel request.
+    /// The process ID that a new session reports to its client. It identifies the target of a cancel request.
     pub(crate) fn next_pid(&self) -> u32 {
         loop {
             let next = self.next_session.get().wrapping_add(1) % pid::SESSIONS_MAX;

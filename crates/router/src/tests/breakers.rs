@@ -8,22 +8,22 @@ use tokio::net::TcpListener;
 use super::server::kill_softly;
 use super::*;
 
-/// Whoever is left alone is so for longer than a test looks at it.
+/// An open breaker stays open for longer than a test observes it.
 const REST_MS: u64 = 3_000;
 
-/// A client that reads from this node by itself.
+/// A client that reads from this node by default.
 async fn at_home(running: &TestRouter, node: u16) -> Client {
     let client = running.connect(Endpoint::Read).await;
     client.batch_execute(&format!("set synapsedb.route = 'node {node}'")).await.unwrap();
     client.batch_execute("select 1").await.unwrap();
     client.batch_execute("reset synapsedb.route").await.unwrap();
-    // Behind it the router looks what is set there now, and gives the connection back.
+    // The router then inspects the settings, and releases the connection.
     client.batch_execute("select 1").await.unwrap();
     client
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_that_are_killed_are_no_reason_to_leave_a_node() {
+async fn terminated_backends_do_not_open_the_circuit_breaker() {
     let servers = [Server::start(), Server::start()];
     let config = Config { workers: 1, retry_ms: REST_MS, ..config() };
     let running = start(config, &servers.each_ref().map(Server::address), Some(1));
@@ -46,7 +46,7 @@ async fn sessions_that_are_killed_are_no_reason_to_leave_a_node() {
 struct Proxy {
     address: String,
     bar: watch::Sender<bool>,
-    /// How many came while it was barred.
+    /// The number of connections that arrived while it was blocked.
     refused: Arc<AtomicU64>,
 }
 
@@ -73,10 +73,10 @@ async fn door(to: u16) -> Proxy {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn never_all_nodes_are_left_alone() {
+async fn reads_are_attempted_even_if_all_circuit_breakers_are_open() {
     let servers = [Server::start(), Server::start()];
     let doors = [door(servers[0].port).await, door(servers[1].port).await];
-    // No machine is so slow that it needs a half of it for one read.
+    // No machine needs half of this time for one read.
     let rest = Duration::from_secs(60);
     let config = Config { workers: 1, retry_ms: rest.as_millis() as u64, ..config() };
     let addresses = doors.each_ref().map(|door| door.address.clone());
@@ -86,7 +86,7 @@ async fn never_all_nodes_are_left_alone() {
 
     doors.iter().for_each(|door| _ = door.bar.send_replace(true));
     let trying = clients.map(|client| tokio::spawn(async move { server_port(&client).await }));
-    // Whoever waits for a connection that is being refused would fail with it.
+    // A client waiting for a connection that is being refused would fail with it.
     let refused = || doors.each_ref().map(|door| door.refused.load(Ordering::Relaxed));
     running
         .eventually("neither server can be reached", |status| {
@@ -124,7 +124,7 @@ async fn reads_return_to_a_server_that_was_unreachable() {
 /// Set in the process that may run out of file descriptors.
 const EXHAUSTED: &str = "SYNAPSEDB_TEST_EXHAUSTED";
 
-/// The limit is a process's own, so this runs in a fresh one.
+/// The limit is per process, so this runs in a new process.
 #[test]
 fn an_agent_without_a_free_descriptor_blames_no_server_and_goes_on() {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
@@ -140,7 +140,7 @@ fn an_agent_without_a_free_descriptor_blames_no_server_and_goes_on() {
 #[ignore = "run by an_agent_without_a_free_descriptor_blames_no_server_and_goes_on"]
 async fn without_a_free_descriptor() {
     if std::env::var_os(EXHAUSTED).is_none() {
-        // The limit is for all tests of this process: it needs one of its own.
+        // The limit applies to all tests of a process, so this test needs its own.
         return;
     }
     let servers = [Server::start(), Server::start()];
@@ -158,7 +158,7 @@ async fn without_a_free_descriptor() {
         assert!(std::fs::File::open("/dev/null").is_err(), "there is none left");
     };
     take_all();
-    // Whoever needs another connection waits for the one that there is.
+    // A client that needs another connection waits for the existing one.
     let ending = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         holds.batch_execute("commit").await.unwrap();
@@ -168,7 +168,7 @@ async fn without_a_free_descriptor() {
     assert_eq!(server_port(&reads).await, two, "node 2 is read from as before");
     running.connect(Endpoint::Read).await.batch_execute("select 1").await.unwrap();
 
-    // Where there is none to wait for, the client is told what the agent lacks.
+    // Without a connection to wait for, the client gets an error about the agent's resources.
     let mut elsewhere = tokio_postgres::Config::new();
     elsewhere.host("127.0.0.1").port(running.port(Endpoint::Read)).user(USER).password(PASSWORD);
     let (other, connection) = elsewhere.dbname("template1").connect(NoTls).await.unwrap();

@@ -5,7 +5,7 @@ use super::garbage::{message, raw_config};
 use super::*;
 use synapsedb_pg::conn::Connection;
 
-/// What is said to an answer's end: tags, and of ReadyForQuery the state.
+/// The tags of a complete response, with the status of each ReadyForQuery.
 async fn answers(connection: &mut Connection, cycles: usize) -> String {
     let (mut tags, mut ready) = (String::new(), 0);
     while ready < cycles {
@@ -26,7 +26,7 @@ fn extended(sql: &str) -> Vec<u8> {
     [message(b'P', &parse), message(b'B', &[0; 8]), message(b'E', &[0; 5])].concat()
 }
 
-/// What may be pipelined, and what answers it: so many ReadyForQuery, and these messages.
+/// The pipelined input and its expected response: the number of ReadyForQuery messages, and the tags.
 type Case = (&'static str, Vec<u8>, usize, &'static str);
 
 fn query(sql: &str) -> Vec<u8> {
@@ -41,7 +41,7 @@ fn by_query() -> Vec<Case> {
     vec![
         ("in, query", [copied(), query("select 1")].concat(), 2, "GCZITDCZI"),
         ("in, in, query", [copied(), copied(), query("select 1")].concat(), 3, "GCZIGCZITDCZI"),
-        // The transaction that is refused has none of what is behind it.
+        // The refused transaction includes none of the later messages.
         (
             "in, begin, insert, query",
             [copied(), query("begin"), query("insert into t values (1)"), query("select 1")]
@@ -105,7 +105,7 @@ fn by_execute() -> Vec<Case> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_pipelined_behind_a_copy_is_answered() {
+async fn requests_pipelined_after_copy_get_responses() {
     let server = Server::start();
     let config = Config { pool_mode: PoolMode::Statement, pool_size: 1, workers: 1, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -113,7 +113,7 @@ async fn what_is_pipelined_behind_a_copy_is_answered() {
     other.batch_execute("create table t (i int)").await.unwrap();
     for pinned in [false, true] {
         for (name, bytes, cycles, expected) in by_query().into_iter().chain(by_execute()) {
-            // All at once, message by message, and cut where no message ends.
+            // All at once, message by message, and split within messages.
             for part in [bytes.len(), 1, 7, 64] {
                 other.batch_execute("truncate t").await.unwrap();
                 let mut connection =
@@ -136,7 +136,7 @@ async fn what_is_pipelined_behind_a_copy_is_answered() {
                 let said = answers(&mut connection, cycles).await;
                 let place = format!("{name}, pinned: {pinned}, in parts of {part}");
                 assert_eq!(said, expected, "{place}");
-                // The session goes on.
+                // The session continues.
                 connection.writer().buffer().extend_from_slice(&message(b'Q', b"select 1\0"));
                 connection.writer().flush().await.unwrap();
                 assert_eq!(answers(&mut connection, 1).await, "TDCZI", "{place}");

@@ -6,10 +6,10 @@ use super::*;
 
 /// How long a cancel request takes to a server behind [`slow_for_cancels`].
 const DELAY: Duration = Duration::from_millis(500);
-/// The code in place of a version by which a packet is a cancel request.
+/// The code that identifies a cancel request, in place of a version.
 const CANCEL: [u8; 4] = 80_877_102_u32.to_be_bytes();
 
-/// A way to a server on which cancel requests are slow: its address.
+/// Starts a proxy that delays cancel requests to a server, and returns its address.
 async fn slow_for_cancels(to: u16) -> String {
     let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = door.local_addr().unwrap().to_string();
@@ -45,10 +45,10 @@ async fn a_late_cancel_request_does_not_hit_the_next_client() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         token.cancel_query(NoTls).await.unwrap();
     };
-    // It has ended when the request arrives.
+    // The statement has ended when the request arrives.
     let (ended, ()) = tokio::join!(one.batch_execute("select pg_sleep(0.3)"), cancel);
     ended.unwrap();
-    // So long that it would be hit.
+    // Long enough to be running when the request arrives.
     other.batch_execute("select pg_sleep(1)").await.unwrap();
     running.end().await;
 }

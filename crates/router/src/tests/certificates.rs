@@ -10,7 +10,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use x509_parser::asn1_rs::{Any, FromDer as _, Tag, ToDer as _};
 
-/// An authority of the test's own.
+/// A CA for one test.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// Its certificate (PEM), in a file.
@@ -65,7 +65,7 @@ impl Authority {
         self.issue(common_name, &[], ExtendedKeyUsagePurpose::ClientAuth, expire)
     }
 
-    /// A certificate as `openssl x509 -req` makes it without a file of extensions: of version 1.
+    /// A version 1 certificate, as `openssl x509 -req` creates without an extensions file.
     pub(super) fn version_one(&self, common_name: &str) -> Pair {
         let pair = self.issue(common_name, &[], ExtendedKeyUsagePurpose::ServerAuth, |_| ());
         let whole = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
@@ -91,7 +91,7 @@ impl Authority {
         Pair { certificate, ..pair }
     }
 
-    /// The list (PEM) of what it has revoked.
+    /// The CA's revocation list (PEM).
     pub(super) fn revocations(&self, revoked: &[&Pair]) -> String {
         let revoked = revoked.iter().map(|pair| RevokedCertParams {
             serial_number: pair.serial.clone(),

@@ -36,7 +36,7 @@ pub(super) fn error_code(error: &tokio_postgres::Error) -> &str {
     error.code().map_or("", SqlState::code)
 }
 
-/// Columns as PgBouncer 1.25 has them, and ours behind them.
+/// The columns of PgBouncer 1.25, followed by the router's own.
 const COLUMNS: [(&str, &str); 8] = [
     (
         "show pools",
@@ -68,7 +68,7 @@ const COLUMNS: [(&str, &str); 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_console_shows_what_pgbouncers_readers_expect() {
+async fn console_output_is_compatible_with_pgbouncer() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     let client = running.connect(Endpoint::Write).await;
@@ -76,7 +76,7 @@ async fn the_console_shows_what_pgbouncers_readers_expect() {
         client.query_one("select 1", &[]).await.unwrap();
     }
     let admin = console(&running).await;
-    // The extended protocol, with numbers in binary, is what most drivers speak.
+    // Most drivers use the extended protocol, with numbers in binary format.
     for (show, expected) in COLUMNS {
         let statement = admin.prepare(show).await.unwrap();
         let names: Vec<&str> = statement.columns().iter().map(|column| column.name()).collect();
@@ -115,7 +115,7 @@ async fn the_console_shows_what_pgbouncers_readers_expect() {
 
 async fn shows_who_has_what(admin: &Client, client: &Client) {
     let row = ["postgres", USER];
-    // The client has its answer before its connection is back in the pool.
+    // The client receives its response before its connection is back in the pool.
     within("the connection is idle", Duration::from_secs(5), async {
         while field(admin, "show pools", &row, "sv_idle").await.as_deref() != Some("1") {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -130,7 +130,7 @@ async fn shows_who_has_what(admin: &Client, client: &Client) {
     let holder = field(admin, "show clients", &["C", USER, "postgres"], "ptr").await.unwrap();
     assert_eq!(lent, holder);
     client.batch_execute("create temp table mine (i int); commit").await.unwrap();
-    // The router looks at what is left on the connection after the client has got its answer.
+    // The router inspects the connection after the client has received its response.
     within("the client is pinned", Duration::from_secs(5), async {
         let row = ["C", USER, "postgres"];
         while field(admin, "show clients", &row, "pinned").await == Some(String::new()) {
@@ -141,7 +141,7 @@ async fn shows_who_has_what(admin: &Client, client: &Client) {
 }
 
 async fn refuses_what_it_does_not_know(admin: &Client) {
-    // What it does not know is an error, and the session goes on.
+    // An unknown command is an error, and the session continues.
     let error = admin.simple_query("show everything").await.unwrap_err();
     assert_eq!(error_code(&error), "42601");
     let error = admin.query("select $1::int", &[&1]).await.unwrap_err();
@@ -226,7 +226,7 @@ async fn statistics(running: &TestRouter) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_hold_transactions_back_and_end_sessions() {
+async fn console_commands_pause_transactions_and_terminate_sessions() {
     let server = Server::start();
     let running = start(Config { workers: 2, ..config() }, &[server.address()], Some(1));
     let a = running.connect(Endpoint::Write).await;
@@ -234,7 +234,7 @@ async fn operators_hold_transactions_back_and_end_sessions() {
     let admin = console(&running).await;
     a.batch_execute("begin").await.unwrap();
 
-    // PAUSE waits for the transaction, and what begins meanwhile waits for RESUME.
+    // PAUSE waits for the transaction, and new transactions wait for RESUME.
     let pause = admin.batch_execute("pause");
     let others = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -273,10 +273,12 @@ async fn operators_hold_transactions_back_and_end_sessions() {
 
 /// RECONNECT, DISABLE, KILL_CLIENT and KILL.
 async fn ends_sessions(running: &TestRouter, admin: &Client, a: Client, b: Client) {
-    let pid = backend_pid(&a).await;
-    assert_eq!(backend_pid(&a).await, pid);
+    // The pool can hold several connections, and any of them can serve the next transaction.
+    let backends = "select array_agg(pid) from pg_stat_activity";
+    let before: Vec<i32> = a.query_one(backends, &[]).await.unwrap().get(0);
     admin.batch_execute("reconnect postgres").await.unwrap();
-    assert_ne!(backend_pid(&a).await, pid);
+    let pid = backend_pid(&a).await;
+    assert!(!before.contains(&pid), "backend {pid} was reused after RECONNECT");
 
     admin.batch_execute("disable postgres").await.unwrap();
     let refused = running.try_connect(Endpoint::Write).await.err().unwrap();
@@ -310,7 +312,7 @@ async fn ends_sessions(running: &TestRouter, admin: &Client, a: Client, b: Clien
     running.connect(Endpoint::Write).await.batch_execute("select 1").await.unwrap();
 }
 
-/// psql past the router.
+/// Runs psql directly against the server.
 async fn direct(server: &Server, sql: &str) -> (bool, String) {
     let (port, sql) = (server.port, sql.to_owned());
     let extra = format!("dbname=postgres password='{PASSWORD}'");
@@ -336,13 +338,13 @@ async fn a_database_can_be_dropped_though_its_connections_are_pooled() {
         client.batch_execute("drop database \"Doomed\"").await.unwrap();
     })
     .await;
-    // Whoever is still connected to it is told by the server.
+    // A client that is still connected to the database gets the server's error.
     let error = other.batch_execute("select 1").await.unwrap_err();
     assert!(format!("{error:?}").contains("Doomed"), "{error:?}");
     running.end().await;
 }
 
-/// That every element of a page ends where it must, and what is left without them and their attributes.
+/// Checks that every element of a page is closed correctly, and returns the text without markup.
 fn well_formed(page: &str) -> String {
     let (mut open, mut text) = (Vec::new(), String::new());
     let mut rest = page.strip_prefix("<!doctype html>").unwrap();
@@ -352,7 +354,7 @@ fn well_formed(page: &str) -> String {
         }
         text.push_str(before);
         text.push('\n');
-        // No value of an attribute has a `>` that is not written as an entity.
+        // Every `>` in an attribute value is written as an entity.
         let (tag, behind) = behind.split_once('>').unwrap();
         assert!(!tag.contains('<') && tag.matches('"').count() % 2 == 0, "{tag}");
         match tag.strip_prefix('/') {
@@ -372,7 +374,7 @@ fn well_formed(page: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_shows_all_endpoints_and_nodes_and_no_name_as_markup() {
+async fn the_stats_page_lists_all_endpoints_and_nodes_and_escapes_html() {
     let odd = r#"<script>alert("1 & 2")</script>:5432"#.to_owned();
     let servers = ["127.0.0.1:1".to_owned(), odd, "127.0.0.1:2".to_owned()];
     let running = start(config(), &servers, Some(1));

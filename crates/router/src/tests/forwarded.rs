@@ -7,12 +7,12 @@ use tokio::io::AsyncWriteExt as _;
 use super::console::console;
 use super::*;
 
-/// The address from which the router has a client whose connection begins with `header`; `None` if it is refused.
+/// The address that the router records for a client whose connection starts with `header`; `None` if it is refused.
 async fn seen_as(running: &TestRouter, header: &[u8]) -> Option<String> {
     let address = ("127.0.0.1", running.port(Endpoint::Write));
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(header).await.unwrap();
-    // Who came before may still be listed.
+    // Earlier clients may still be listed.
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let name = format!("balanced {}", COUNT.fetch_add(1, Ordering::Relaxed));
     let mut config = tokio_postgres::Config::new();
@@ -39,7 +39,7 @@ fn binary(command: u8, family: u8, addresses: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_balancer_is_believed_and_nobody_else() {
+async fn proxy_protocol_headers_are_accepted_only_from_trusted_addresses() {
     let server = Server::start();
     let v4 = binary(0x21, 0x11, &[203, 0, 113, 7, 10, 0, 0, 1, 0x12, 0x67, 0x13, 0x8a]);
     let v6 = [&[0x20, 1, 0xd, 0xb8][..], &[0; 11], &[7], &[0; 16], &[0x12, 0x67, 0x13, 0x8a]];

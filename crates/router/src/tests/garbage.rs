@@ -6,7 +6,7 @@ use synapsedb_pg::conn::Connection;
 
 use super::*;
 
-/// How many clients break it, each in its own way.
+/// The number of clients that violate the protocol, each differently.
 const CLIENTS: u64 = 160;
 
 pub(super) fn message(tag: u8, body: &[u8]) -> Vec<u8> {
@@ -14,7 +14,7 @@ pub(super) fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     [&[tag], &length.to_be_bytes()[..], body].concat()
 }
 
-/// What a client may say, in an order that no client would choose.
+/// Client messages, in an order that no real client would use.
 fn piece(rng: &mut StdRng) -> Vec<u8> {
     let bodies: [(u8, &[u8]); 22] = [
         (b'Q', b"select 1\0"),
@@ -43,7 +43,7 @@ fn piece(rng: &mut StdRng) -> Vec<u8> {
     let (tag, body) = bodies[rng.random_range(0..bodies.len())];
     let mut bytes = message(tag, body);
     match rng.random_range(0..10) {
-        // One byte is another, be it the tag or the length.
+        // One byte is corrupted, possibly in the tag or the length.
         0 => {
             let index = rng.random_range(0..bytes.len());
             bytes[index] = rng.random();
@@ -58,7 +58,7 @@ fn piece(rng: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// For a client that says what it likes.
+/// The configuration for a client that sends raw bytes.
 pub(super) fn raw_config(running: &TestRouter, endpoint: Endpoint) -> synapsedb_pg::Config {
     synapsedb_pg::Config {
         host: synapsedb_pg::Host::Tcp("127.0.0.1".to_owned()),
@@ -70,7 +70,7 @@ pub(super) fn raw_config(running: &TestRouter, endpoint: Endpoint) -> synapsedb_
     }
 }
 
-/// Says it, listens for a moment to what may come of it, and is gone.
+/// Sends the bytes, briefly reads any response, and disconnects.
 async fn misbehave(config: synapsedb_pg::Config, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut connection = Connection::connect(&config, false).await.unwrap();
@@ -87,9 +87,9 @@ async fn misbehave(config: synapsedb_pg::Config, seed: u64) {
     }
 }
 
-/// The router lives, the others get their own answers, and nothing is left behind.
+/// The router keeps running, other clients get their own responses, and nothing leaks.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_breaks_the_protocol_harms_nobody_else() {
+async fn protocol_violations_do_not_affect_other_clients() {
     let server = Server::start();
     let sizes = Config { pool_size: 4, ..config() };
     let running = start(sizes, &[server.address()], Some(1));

@@ -7,7 +7,7 @@ use synapsedb_dev::reaper::Reaper;
 
 use super::*;
 
-/// How long it may take at most until the router gives up such a connection, with probes after one second.
+/// The time limit for the router to drop such a connection, with probes after one second.
 const NOTICED: Duration = Duration::from_secs(10);
 
 /// Blocks TCP ports until it is dropped or the process exits.
@@ -18,7 +18,7 @@ struct Firewall {
 }
 
 impl Firewall {
-    /// Nothing where packets cannot be dropped.
+    /// `None` if packets cannot be dropped.
     fn take() -> Option<Self> {
         if let Err(error) = firewall::available() {
             eprintln!("skipped: {error:#}");
@@ -59,7 +59,7 @@ async fn from_port(running: &TestRouter, endpoint: Endpoint) -> (Client, u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_vanished_client_held_is_given_back() {
+async fn locks_and_connections_of_an_unreachable_client_are_released() {
     let Some(mut firewall) = Firewall::take() else { return };
     let server = Server::start();
     let running = start(impatient(), &[server.address()], Some(1));
@@ -67,7 +67,7 @@ async fn what_a_vanished_client_held_is_given_back() {
     other.batch_execute("create table held (n int)").await.unwrap();
     let (idle, idle_port) = from_port(&running, Endpoint::Write).await;
     idle.batch_execute("begin; lock table held").await.unwrap();
-    // Of this one the router has an answer under way: bytes stay unacknowledged, and no probe is sent.
+    // A response to this client is in flight: bytes stay unacknowledged, and no probe is sent.
     let (reading, reading_port) = from_port(&running, Endpoint::Write).await;
     let reading = tokio::spawn(async move {
         let rows = "select pg_sleep(0.001), repeat('x', 9999) from generate_series(1, 1000000)";
@@ -87,7 +87,7 @@ async fn what_a_vanished_client_held_is_given_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_of_a_vanished_server_is_told_and_goes_on() {
+async fn an_unreachable_server_causes_an_error_and_the_session_continues() {
     let Some(mut firewall) = Firewall::take() else { return };
     let servers = [Server::start(), Server::start()];
     let running = start(impatient(), &servers.each_ref().map(Server::address), Some(2));
@@ -105,7 +105,7 @@ async fn the_client_of_a_vanished_server_is_told_and_goes_on() {
     let told = told.unwrap_err();
     assert_eq!(code(&told), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{told:?}");
     assert!(format!("{told:?}").contains("node 2 was lost"), "{told:?}");
-    // The others are served all the same.
+    // Other clients are still served.
     assert_eq!(server_port(&running.connect(Endpoint::Read).await).await, servers[0].port);
     drop(firewall);
     client.batch_execute("rollback").await.unwrap();

@@ -41,13 +41,13 @@ async fn garbage_is_refused_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn encryption_requests_are_answered_once_each_and_nothing_is_smuggled() {
+async fn encryption_requests_get_one_response_each_and_injected_plaintext_is_refused() {
     let running = start(config(), &nowhere(), Some(1));
     let (ssl, gss) = ([0, 0, 0, 8, 4, 210, 22, 47], [0, 0, 0, 8, 4, 210, 22, 48]);
     let asked = running.say(Endpoint::Read, &[gss, gss, gss, gss].concat()).await;
     assert_eq!(&asked[..3], b"NNN");
     assert_eq!(sqlstate(&asked[3..]), Some("08P01"));
-    // A startup packet in clear behind the request for TLS is no TLS handshake, and is not obeyed.
+    // A plaintext startup packet after the TLS request is not a TLS handshake, and is not processed.
     let smuggled = [ssl.as_slice(), &startup(b"user\0app\0\0")].concat();
     let answer = running.say(Endpoint::Read, &smuggled).await;
     assert_eq!(answer.first(), Some(&b'S'));
@@ -58,7 +58,7 @@ async fn encryption_requests_are_answered_once_each_and_nothing_is_smuggled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_slow_and_the_many_are_bounded() {
+async fn startup_is_limited_in_duration_and_concurrency() {
     let mut config = config();
     (config.startup_timeout_ms, config.startups_max) = (1_000, 2);
     let running = start(config, &nowhere(), Some(1));
@@ -83,7 +83,7 @@ async fn the_slow_and_the_many_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_client_too_many_is_told() {
+async fn a_client_beyond_the_limit_gets_too_many_connections() {
     let server = Server::start();
     let mut config = config();
     config.clients_max = 2;
@@ -99,7 +99,7 @@ async fn one_client_too_many_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn agents_of_one_machine_share_the_port_and_strangers_do_not() {
+async fn the_port_is_shared_between_agents_but_not_with_other_programs() {
     let running = start(config(), &nowhere(), Some(1));
     let address = running.handle.read_address();
     drop(listen::bind(address, Endpoint::Read).unwrap());

@@ -8,7 +8,7 @@ use tokio_postgres::AsyncMessage;
 
 use super::*;
 
-/// A client, and what it has heard: process, channel, payload.
+/// A client and its received notifications: process, channel, payload.
 struct Listener {
     client: Client,
     heard: UnboundedReceiver<(i32, String, String)>,
@@ -42,20 +42,20 @@ impl Listener {
         self.client.batch_execute(sql).await.unwrap();
     }
 
-    /// The next that it hears, as `channel payload`.
+    /// The next notification, as `channel payload`.
     async fn next(&mut self) -> String {
         let next = tokio::time::timeout(Duration::from_secs(10), self.heard.recv()).await;
         let (_, channel, payload) = next.expect("it hears nothing").expect("it has ended");
         format!("{channel} {payload}")
     }
 
-    /// That nothing was heard before a notification that comes now.
+    /// Asserts that no notification arrives before one that is sent now.
     async fn hears_nothing_but(&mut self, notifier: &Client, channel: &str) {
         notifier.batch_execute(&format!("notify {channel}, 'now'")).await.unwrap();
         assert_eq!(self.next().await, format!("{channel} now"));
     }
 
-    /// What its server says that it listens to.
+    /// Its channels according to its server.
     async fn channels(&self) -> Vec<String> {
         let sql = "select channel from pg_listening_channels() as channel order by 1";
         let rows = self.client.query(sql, &[]).await.unwrap();
@@ -83,7 +83,7 @@ async fn shared_listeners(client: &Client) -> Vec<i32> {
     client.query(sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
 
-/// Waits until a server works on what sleeps; a request is under way for the router, too, by then.
+/// Waits until a server runs the sleeping query, which the router then also counts as in progress.
 async fn sleeps(client: &Client) {
     let sql = "select count(*) from pg_stat_activity where state = 'active' and query like 'select pg_sleep%'";
     within("it sleeps", Duration::from_secs(20), async {
@@ -94,7 +94,7 @@ async fn sleeps(client: &Client) {
     .await;
 }
 
-/// Ends the server session that listens for all.
+/// Terminates the backend of the shared listener.
 async fn kill_shared_listener(client: &Client) {
     let pids = shared_listeners(client).await;
     assert_eq!(pids.len(), 1);
@@ -102,14 +102,14 @@ async fn kill_shared_listener(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_listen_on_few_connections_and_each_hears_all_once_and_in_order() {
+async fn listeners_share_a_connection_and_receive_each_notification_once_in_order() {
     let server = Server::start();
     let running = start(small(), &[server.address()], Some(1));
     let mut listeners = Vec::new();
     for _ in 0..200 {
         listeners.push(listener(&running, Endpoint::Write).await);
     }
-    // Half of them come while others notify already.
+    // Half of them subscribe while notifications are already being sent.
     let (early, late) = listeners.split_at(100);
     assert!(all_listen(early).await.iter().all(Result::is_ok));
     let notifiers =
@@ -134,7 +134,7 @@ async fn many_listen_on_few_connections_and_each_hears_all_once_and_in_order() {
         assert!(n >= 100 || first == 0, "client {n} begins with {first}");
         assert_eq!(got, (first..=300).collect::<Vec<_>>(), "client {n}");
     }
-    // All of them on one connection beside the pool's two.
+    // All of them share one connection, in addition to the pool's two.
     assert_eq!(shared_listeners(&notifiers[0]).await.len(), 1);
     let open: i64 = notifiers[0]
         .query_one(
@@ -147,7 +147,7 @@ async fn many_listen_on_few_connections_and_each_hears_all_once_and_in_order() {
     assert!(open <= 4, "{open}");
     let counted = "synapsedb_router_listening 200";
     running.eventually("they are counted", |_| running.metrics().contains(counted)).await;
-    // When all have gone, so does the connection.
+    // The connection closes when all subscribers have left.
     drop(listeners);
     within("the listener is closed", Duration::from_secs(20), async {
         while !shared_listeners(&notifiers[0]).await.is_empty() {
@@ -159,13 +159,13 @@ async fn many_listen_on_few_connections_and_each_hears_all_once_and_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_transaction_says_of_channels_counts_when_it_commits() {
+async fn listen_and_unlisten_take_effect_at_commit() {
     let server = Server::start();
     let running = start(small(), &[server.address()], Some(1));
     let notifier = running.connect(Endpoint::Write).await;
     let mut one = listener(&running, Endpoint::Write).await;
     let all = ["a", "b", "c", "d"];
-    // What is said, and what is listened to afterwards.
+    // The statements, and the channels that are listened on afterward.
     for (at, (said, listened)) in [
         ("begin; listen a; rollback", &[][..]),
         ("listen a", &["a"]),
@@ -222,20 +222,20 @@ async fn what_a_transaction_says_of_channels_counts_when_it_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn notifications_come_between_transactions_and_ones_own_are_known() {
+async fn notifications_arrive_between_transactions_and_self_notifications_are_identified() {
     let server = Server::start();
     let running = start(small(), &[server.address()], Some(1));
     let notifier = running.connect(Endpoint::Write).await;
     let mut one = listener(&running, Endpoint::Write).await;
     one.run("listen a").await;
-    // In a transaction nothing is heard, behind it all.
+    // Notifications are delivered after a transaction, not during it.
     one.run("begin; select 1").await;
     notifier.batch_execute("notify a, 'first'; notify a, 'second'").await.unwrap();
     one.run("select pg_sleep(0.1)").await;
     assert!(one.heard.try_recv().is_err());
     one.run("commit").await;
     assert_eq!([one.next().await, one.next().await], ["a first", "a second"]);
-    // Its own come with the process that it was told of, before the answer is complete; others' do not.
+    // A client's own notifications carry its process ID and precede the end of the response; others do not.
     let mut pids = BTreeMap::new();
     for (sql, who) in [
         ("notify a, 'own'", "own"),
@@ -251,7 +251,7 @@ async fn notifications_come_between_transactions_and_ones_own_are_known() {
         let (pid, ..) = one.heard.recv().await.unwrap();
         assert_ne!(pids["own"], pid);
     }
-    // Long answers are not torn apart.
+    // Long responses are not interrupted.
     let long = "select repeat('x', 100000) from generate_series(1, 50)";
     let (rows, ()) = tokio::join!(one.client.query(long, &[]), async {
         for n in 0..50 {
@@ -266,7 +266,7 @@ async fn notifications_come_between_transactions_and_ones_own_are_known() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_have_missed_something_is_told() {
+async fn clients_that_may_have_missed_notifications_get_an_error() {
     let server = Server::start();
     let config = Config { pool_size: 3, ..small() };
     let grace = Duration::from_millis(config.primary_change_grace_ms);
@@ -291,7 +291,7 @@ async fn who_may_have_missed_something_is_told() {
         Instant::now()
     };
     let (slept, killed) = tokio::join!(sleeping, killed);
-    // What is under way comes to its end, however long it takes.
+    // A running request completes, however long it takes.
     slept.unwrap();
     assert!(killed.elapsed() > grace, "it has slept no longer than anything may");
     notifier.batch_execute("notify a, 'meanwhile'").await.unwrap();
@@ -306,7 +306,7 @@ async fn who_may_have_missed_something_is_told() {
     }
     bystander.run("select 1").await;
     inside.hears_nothing_but(&notifier, "a").await;
-    // A new one takes its place.
+    // A new listener replaces it.
     let mut next = listener(&running, Endpoint::Write).await;
     next.run("listen a").await;
     next.hears_nothing_but(&notifier, "a").await;
@@ -316,7 +316,7 @@ async fn who_may_have_missed_something_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_under_way_beside_a_lost_listener_ends_with_its_primary_and_by_an_operator() {
+async fn after_listener_loss_a_running_query_is_ended_by_failover_or_kill() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     for by_operator in [true, false] {
@@ -349,7 +349,7 @@ async fn what_is_under_way_beside_a_lost_listener_ends_with_its_primary_and_by_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listeners_of_the_write_endpoint_end_with_their_primary() {
+async fn listeners_on_the_write_endpoint_are_terminated_when_the_primary_changes() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let running = start(small(), &addresses, Some(1));
@@ -367,7 +367,7 @@ async fn listeners_of_the_write_endpoint_end_with_their_primary() {
     assert_eq!(server_port(&new.client).await, servers[1].port);
     let here = server_port(&reader.client).await;
     new.hears_nothing_but(&new_notifier(&running).await, "a").await;
-    // A reader listens where it reads, whatever the primary is.
+    // A reader listens on its own node, regardless of the primary.
     if here == servers[1].port {
         assert_eq!(reader.next().await, "a now");
     }
@@ -381,7 +381,7 @@ async fn new_notifier(running: &TestRouter) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn channels_and_what_waits_are_bounded() {
+async fn channels_and_queued_notifications_are_limited() {
     let server = Server::start();
     let config = Config {
         listen_channels_max: 3,
@@ -392,11 +392,11 @@ async fn channels_and_what_waits_are_bounded() {
     };
     let running = start(config, &[server.address()], Some(1));
     let notifier = running.connect(Endpoint::Write).await;
-    // One that has too many keeps its connection, and hears all the same.
+    // A client with too many channels keeps its connection, and still receives notifications.
     let mut many = listener(&running, Endpoint::Write).await;
     many.run("listen a; listen b; listen c; listen d").await;
     many.hears_nothing_but(&notifier, "d").await;
-    // With fewer it gives it back.
+    // With fewer channels, it releases the connection.
     many.run("unlisten d").await;
     many.hears_nothing_but(&notifier, "c").await;
     assert_eq!(many.channels().await, ["a", "b", "c"]);
@@ -404,13 +404,13 @@ async fn channels_and_what_waits_are_bounded() {
     let mut full = listener(&running, Endpoint::Write).await;
     full.run("listen x; listen y").await;
     full.hears_nothing_but(&notifier, "y").await;
-    // Another encoding than the listener's.
+    // The client's encoding differs from the listener's.
     let mut latin = listener(&running, Endpoint::Write).await;
     latin.run("set client_encoding = 'latin1'; listen a").await;
     latin.run("set client_encoding = 'utf8'").await;
     latin.hears_nothing_but(&notifier, "a").await;
     many.next().await;
-    // In a transaction nothing can be told: at some point there is too much.
+    // Nothing is delivered during a transaction, so the queue eventually overflows.
     let slow = listener(&running, Endpoint::Write).await;
     slow.run("listen a").await;
     let sleeping = slow.client.batch_execute("select pg_sleep(30)");

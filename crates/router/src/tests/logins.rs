@@ -7,7 +7,7 @@ use super::garbage::message;
 use super::*;
 use crate::wire::messages::error_field;
 
-/// The tags of an answer's messages, and the SQLSTATE of its last one if that is an error.
+/// The tags of a response's messages, and the SQLSTATE of the last one if that is an error.
 fn read_answer(mut answer: &[u8]) -> (String, Option<String>) {
     let (mut tags, mut sqlstate) = (String::new(), None);
     while let Some((&[tag, a, b, c, d], rest)) = answer.split_first_chunk() {
@@ -27,7 +27,7 @@ fn initial(mechanism: &str, data: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proof_that_is_none_is_refused() {
+async fn invalid_scram_messages_are_rejected() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     let parameters = format!("\0\x03\0\0user\0{USER}\0database\0postgres\0\0");
@@ -65,7 +65,7 @@ async fn a_proof_that_is_none_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_logs_in_by_a_table_of_their_own() {
+async fn role_lookup_ignores_a_user_table_named_pg_authid() {
     let server = Server::start();
     let stolen = synapsedb_pg::scram::verifier("stolen", [9; 16], 4096);
     // The look-up's own session begins with this path, too.

@@ -40,9 +40,9 @@ mod tls_clients;
 /// A router on node 1 whose environment the test controls.
 struct TestRouter {
     handle: Handle,
-    /// What its configuration is read again from.
+    /// The source from which its configuration is reloaded.
     file: Arc<Mutex<Result<Config, &'static str>>>,
-    /// What its clients are shown.
+    /// The certificate files that are presented to its clients.
     files: tls::clients::Files,
     _directory: tempfile::TempDir,
     state: watch::Sender<Arc<ClusterState>>,
@@ -52,7 +52,7 @@ struct TestRouter {
     task: tokio::task::JoinHandle<Result<()>>,
 }
 
-/// Short patience, any port.
+/// Short timeouts, any port.
 fn config() -> Config {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     Config {
@@ -158,7 +158,7 @@ impl TestRouter {
         self.try_connect(endpoint).await.unwrap()
     }
 
-    /// psql in a thread, so that the router is not held up: whether it succeeded, and what it said.
+    /// Runs psql in a thread, so that the router is not blocked. Returns whether it succeeded, and its output.
     async fn psql(&self, endpoint: Endpoint, extra: &str, sql: &str) -> (bool, String) {
         let port = self.port(endpoint);
         let (extra, sql) = (format!("dbname=postgres {extra}"), sql.to_owned());
@@ -176,7 +176,7 @@ impl TestRouter {
         });
     }
 
-    /// Raw bytes to an endpoint; all that comes back until it closes.
+    /// Sends raw bytes to an endpoint, and returns everything received until it closes.
     async fn say(&self, endpoint: Endpoint, bytes: &[u8]) -> Vec<u8> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port(endpoint))).await.unwrap();
         let _ = stream.write_all(bytes).await;
@@ -210,7 +210,7 @@ impl TestRouter {
 
 /// The port of the server that a session has reached.
 async fn server_port(client: &Client) -> u16 {
-    // By the simple protocol: a prepared statement that is dropped says so behind the test's back.
+    // Use the simple protocol, because dropping a prepared statement sends a Close in the background.
     let rows = client.simple_query("select inet_server_port()").await.unwrap();
     let port = rows.iter().find_map(|message| match message {
         tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A router with a single server connection, and so many clients.
+/// A router with a single server connection, and this many clients.
 async fn crowd<const N: usize>(server: &Server) -> (TestRouter, [Client; N]) {
     let running = start(Config { pool_size: 1, ..config() }, &[server.address()], Some(1));
     let mut clients = Vec::new();
@@ -40,7 +40,7 @@ async fn clients_take_turns_on_one_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_go_with_their_client() {
+async fn settings_follow_their_client_across_server_connections() {
     let server = Server::start();
     let (running, [a, b]) = crowd(&server).await;
     a.batch_execute("set search_path = pg_catalog, public; set my.tenant = 'a'").await.unwrap();
@@ -51,7 +51,7 @@ async fn settings_go_with_their_client() {
     assert_eq!(value(&a, "show search_path").await, "pg_catalog, public");
     assert_eq!(value(&a, "show my.tenant").await, "a");
     assert_eq!(value(&a, "show transaction_read_only").await, "on");
-    // A setting that was rolled back, or meant for a transaction, is none.
+    // A rolled-back or transaction-local setting does not persist.
     b.batch_execute("begin; set work_mem = '5MB'; rollback").await.unwrap();
     assert_eq!(value(&b, "show work_mem").await, "4MB");
     b.batch_execute("set work_mem = '6MB'").await.unwrap();
@@ -60,7 +60,7 @@ async fn settings_go_with_their_client() {
     a.batch_execute("reset all").await.unwrap();
     assert_eq!(value(&a, "show search_path").await, "\"$user\", public");
     assert_eq!(value(&b, "show work_mem").await, "6MB");
-    // A role goes with its client, too.
+    // A role follows its client too.
     a.batch_execute("create role reader; set role reader").await.unwrap();
     assert_eq!(value(&b, "select current_user").await, USER);
     assert_eq!(value(&a, "select current_user").await, "reader");
@@ -83,7 +83,7 @@ async fn prepared_statements_outlive_transactions() {
         assert!(b.query_opt(&same, &[&2]).await.unwrap().is_none());
     }
     assert_eq!(value(&a, "select count(*) from pg_prepared_statement()").await, "2");
-    // A server connection that breaks takes nothing with it.
+    // Prepared statements survive the loss of a server connection.
     server::kill_softly(&server, backend_pid(&a).await).await;
     assert_eq!(a.query_one(&statement, &[&1]).await.unwrap().get::<_, i32>(0), 1);
     assert!(b.query_opt(&same, &[&2]).await.unwrap().is_none());
@@ -120,7 +120,7 @@ async fn pinned_sessions_keep_a_connection_outside_the_pool() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pipelines_and_errors_in_them_keep_their_order() {
+async fn pipelined_results_and_errors_keep_their_order() {
     let server = Server::start();
     let (running, [a, b]) = crowd(&server).await;
     let good = a.prepare("select $1::int").await.unwrap();
@@ -142,7 +142,7 @@ async fn pipelines_and_errors_in_them_keep_their_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_long_a_wait_is_an_error_and_the_session_goes_on() {
+async fn query_wait_timeout_fails_the_query_but_not_the_session() {
     let server = Server::start();
     // The timeout also applies to the last statement, which needs the connection that was just released.
     let config = Config { pool_size: 1, query_wait_timeout_ms: 2000, ..config() };
@@ -160,7 +160,7 @@ async fn too_long_a_wait_is_an_error_and_the_session_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_of_its_own_is_the_servers() {
+async fn session_pooling_supports_session_state_and_cancellation() {
     let server = Server::start();
     let config = Config { pool_mode: PoolMode::Session, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -178,17 +178,17 @@ async fn a_session_of_its_own_is_the_servers() {
     running.end().await;
 }
 
-/// The seconds since 1970 that a literal without a time zone means to a client. What is prepared stays so, as in most
-/// programs.
+/// The Unix time that a literal without a time zone denotes for a client. The statement stays prepared, as in most
+/// applications.
 async fn moment(client: &Client, kept: &mut Vec<tokio_postgres::Statement>) -> i64 {
     let text = "select extract(epoch from '2026-07-01 00:00'::timestamptz)::int8";
     kept.push(client.prepare(text).await.unwrap());
     client.query_one(kept.last().unwrap(), &[]).await.unwrap().get(0)
 }
 
-/// PostgreSQL computes literals and looks names up when a statement is prepared: one text is several statements then.
+/// PostgreSQL evaluates literals and resolves names at prepare time, so one text can be several statements.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prepared_text_means_what_it_means_to_its_client() {
+async fn prepared_statements_are_parsed_with_the_settings_of_their_client() {
     let server = Server::start();
     let (running, [rome, tokyo]) = crowd(&server).await;
     let (utc, hour) = (1_782_864_000, 3600);
@@ -199,7 +199,7 @@ async fn a_prepared_text_means_what_it_means_to_its_client() {
         assert_eq!(moment(&rome, kept).await, utc - 2 * hour);
         assert_eq!(moment(&tokyo, kept).await, utc - 9 * hour);
     }
-    // What is set for a transaction is nobody else's meaning, and not the client's own afterwards.
+    // A transaction-local setting affects neither other clients nor the client's later transactions.
     rome.batch_execute("begin; set local timezone = 'America/New_York'").await.unwrap();
     assert_eq!(moment(&rome, kept).await, utc + 4 * hour);
     rome.batch_execute("commit").await.unwrap();
@@ -212,7 +212,7 @@ async fn a_prepared_text_means_what_it_means_to_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_prepared_text_names_the_tables_of_its_client() {
+async fn prepared_statements_use_the_search_path_of_their_client() {
     let server = Server::start();
     let (running, [one, two]) = crowd(&server).await;
     one.batch_execute(
@@ -243,9 +243,9 @@ async fn a_prepared_text_names_the_tables_of_its_client() {
     running.end().await;
 }
 
-/// Whoever prepares a text after a change of the schema does not get what others have prepared before.
+/// A client that prepares a query after DDL does not get the statement that others prepared earlier.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_text_that_is_prepared_after_a_change_fits_the_schema() {
+async fn a_statement_prepared_after_ddl_uses_the_new_schema() {
     let server = Server::start();
     let (running, [before, after]) = crowd(&server).await;
     before.batch_execute("create table grown (a int); insert into grown values (1)").await.unwrap();
@@ -255,7 +255,7 @@ async fn a_text_that_is_prepared_after_a_change_fits_the_schema() {
     after.batch_execute("alter table grown add b int").await.unwrap();
     let new = after.prepare(text).await.unwrap();
     assert_eq!((new.columns().len(), after.query_one(&new, &[]).await.unwrap().len()), (2, 2));
-    // As without a router: the columns that its client knows are others.
+    // As without a router, the columns differ from those that the client knows.
     let error = before.query_one(&old, &[]).await.unwrap_err();
     assert_eq!(code(&error), Some(&SqlState::FEATURE_NOT_SUPPORTED), "{error:?}");
     // Several requests at once keep their order.
@@ -270,9 +270,9 @@ async fn a_text_that_is_prepared_after_a_change_fits_the_schema() {
     running.end().await;
 }
 
-/// Functions set what the words of a statement do not tell: it goes with its client.
+/// Settings that a function changes, invisibly to lexical analysis, follow their client.
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_made_by_functions_are_nobody_elses() {
+async fn settings_changed_by_functions_do_not_leak_to_other_clients() {
     let server = Server::start();
     let (running, [ann, bob]) = crowd(&server).await;
     let user = "select coalesce(current_setting('app.login', true), '')";
@@ -320,9 +320,9 @@ async fn settings_made_by_functions_are_nobody_elses() {
     running.end().await;
 }
 
-/// The router writes settings in UTF-8, whatever the client before has spoken.
+/// The router writes settings in UTF-8, regardless of the previous client's encoding.
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_are_kept_beside_clients_of_other_encodings() {
+async fn settings_are_preserved_between_clients_with_different_encodings() {
     let server = Server::start();
     let (running, [latin, other]) = crowd(&server).await;
     latin.batch_execute("set client_encoding = 'LATIN1'").await.unwrap();
@@ -336,9 +336,9 @@ async fn settings_are_kept_beside_clients_of_other_encodings() {
     running.end().await;
 }
 
-/// What a prepared statement sets counts from when it runs, not from when it was prepared.
+/// The settings that a prepared statement changes take effect when it runs, not when it is prepared.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_prepared_statement_sets_is_nobody_elses_meaning() {
+async fn settings_changed_by_a_prepared_statement_do_not_affect_parsing_for_other_clients() {
     let server = Server::start();
     let (running, [one, other]) = crowd(&server).await;
     let (utc, hour) = (1_782_864_000, 3600);

@@ -28,7 +28,7 @@ async fn connect_as(running: &TestRouter, user: &str, database: &str) -> Client 
     try_as(running, user, database, "").await.unwrap()
 }
 
-/// That one more client is refused, and what it is told.
+/// Asserts that another client is refused, and returns the error message.
 async fn too_many(running: &TestRouter, user: &str, database: &str) -> String {
     let error = try_as(running, user, database, "").await.err().unwrap();
     assert_eq!(code(&error), Some(&SqlState::TOO_MANY_CONNECTIONS), "{error:?}");
@@ -41,7 +41,7 @@ fn idle(status: &api::Status, database: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connection_limits_are_of_clients_over_all_workers() {
+async fn connection_limits_count_clients_across_all_workers() {
     let server = Server::start();
     let running = start(Config { workers: 2, ..config() }, &[server.address()], Some(1));
     let admin = running.connect(Endpoint::Write).await;
@@ -55,8 +55,8 @@ async fn connection_limits_are_of_clients_over_all_workers() {
         }
         let refused = too_many(&running, "few", "postgres").await;
         assert_eq!(refused, "too many connections for role \"few\"");
-        // All of them work at once, though idle connections of the first three may have taken all that the server
-        // gives to the role.
+        // All of them work immediately, although idle connections of the first three may have used up the role's
+        // connection limit.
         let work = clients.iter().map(|client| client.batch_execute("select pg_sleep(0.2)"));
         for done in futures_util::future::join_all(work).await {
             done.unwrap();
@@ -70,14 +70,14 @@ async fn connection_limits_are_of_clients_over_all_workers() {
     let _one = connect_as(&running, "free", "small").await;
     let refused = too_many(&running, "few", "small").await;
     assert_eq!(refused, "too many connections for database \"small\"");
-    // A superuser is bound by neither.
+    // A superuser is exempt from both limits.
     admin.batch_execute(&format!("alter role {USER} connection limit 0")).await.unwrap();
     connect_as(&running, USER, "postgres").await.batch_execute("select 1").await.unwrap();
     running.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_role_does_not_take_all_places() {
+async fn user_clients_max_limits_the_clients_of_each_role() {
     let server = Server::start();
     let config = Config { user_clients_max: 2, workers: 2, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -94,7 +94,7 @@ async fn one_role_does_not_take_all_places() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pool_has_its_least_of_connections_ahead_and_keeps_them() {
+async fn a_pool_opens_and_maintains_its_minimum_number_of_connections() {
     let server = Server::start();
     let config = Config { pool_size_min: 3, server_idle_timeout_ms: 500, workers: 1, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -105,7 +105,7 @@ async fn a_pool_has_its_least_of_connections_ahead_and_keeps_them() {
     // Longer than an idle connection of this database lives without clients.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(idle(&running.handle.status(), "warm"), 3);
-    // One that ends is replaced.
+    // A terminated connection is replaced.
     let ended = "select count(pg_terminate_backend(pid, 5000)) from pg_stat_activity where datname = 'warm'";
     admin.batch_execute(ended).await.unwrap();
     let opened_anew = "select count(*) from pg_stat_activity where datname = 'warm'";
@@ -118,7 +118,7 @@ async fn a_pool_has_its_least_of_connections_ahead_and_keeps_them() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(open, 3);
-    // They keep nobody from dropping the database by the router, and do not come back.
+    // They do not block dropping the database through the router, and are not reopened.
     admin.batch_execute("drop database warm").await.unwrap();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     let status = running.handle.status();
@@ -127,7 +127,7 @@ async fn a_pool_has_its_least_of_connections_ahead_and_keeps_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_nobody_uses_are_closed() {
+async fn idle_server_connections_are_closed() {
     let server = Server::start();
     let config = Config { server_idle_timeout_ms: 1_000, workers: 1, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -166,7 +166,7 @@ async fn old_connections_are_replaced_between_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pools_may_be_otherwise_for_a_role_or_a_database() {
+async fn pool_settings_can_be_overridden_per_role_and_database() {
     let server = Server::start();
     let rule = |database: &str, user: &str, mode, size| PoolRule {
         database: database.to_owned(),
@@ -207,7 +207,7 @@ async fn pools_may_be_otherwise_for_a_role_or_a_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn by_statement_no_transaction_stays_open() {
+async fn statement_pooling_leaves_no_transaction_open() {
     let server = Server::start();
     let config = Config { pool_mode: PoolMode::Statement, pool_size: 1, workers: 1, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -223,26 +223,26 @@ async fn by_statement_no_transaction_stays_open() {
     };
     for begin in ["begin", "start transaction", "begin; insert into t values (2)"] {
         refused(&a.batch_execute(begin).await.unwrap_err());
-        // The session goes on, nothing is left of it, and the only connection is free for others.
+        // The session continues, nothing of the transaction remains, and the only connection is free for others.
         a.execute(&insert, &[&1]).await.unwrap();
         let count: i64 =
             b.query_one("select count(*) from t where i = 2", &[]).await.unwrap().get(0);
         assert_eq!(count, 0);
     }
-    // This driver goes on at the first error, before the transaction is rolled back: what it sends waits for that.
+    // This driver continues at the first error, before the rollback, so its next request waits for the rollback.
     let error = a.batch_execute("begin; select 1/0").await.unwrap_err();
     assert_eq!(code(&error), Some(&SqlState::DIVISION_BY_ZERO));
     a.execute(&insert, &[&1]).await.unwrap();
     let begin = a.prepare("begin").await.unwrap();
     refused(&a.execute(&begin, &[]).await.unwrap_err());
     refused(&a.transaction().await.err().unwrap());
-    // In one request there is no transaction left when it ends.
+    // A transaction within one request has ended when the request ends.
     a.batch_execute("begin; insert into t values (3); commit").await.unwrap();
     let shown: String = a.query_one("show work_mem", &[]).await.unwrap().get(0);
     assert_eq!(shown, "5MB");
     let shown: String = b.query_one("show work_mem", &[]).await.unwrap().get(0);
     assert_eq!(shown, "4MB");
-    // What is sent before the answer to BEGIN does not run in that transaction: it is a statement as any other.
+    // A statement sent before the response to BEGIN runs separately, not in that transaction.
     for value in 4..20 {
         let insert = format!("insert into t values ({value}); insert into t values ({value})");
         let (begun, inserted) = tokio::join!(a.batch_execute("begin"), a.batch_execute(&insert));
@@ -252,7 +252,7 @@ async fn by_statement_no_transaction_stays_open() {
         let count: i64 = b.query_one(&sql, &[]).await.unwrap().get(0);
         assert_eq!(count, 2);
     }
-    // The data of a COPY does not wait for an answer.
+    // COPY data does not wait for a response.
     let sink = a.copy_in::<_, bytes::Bytes>("copy t from stdin").await.unwrap();
     let mut sink = std::pin::pin!(sink);
     sink.send(bytes::Bytes::from_static(b"100\n101\n")).await.unwrap();

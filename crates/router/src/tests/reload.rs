@@ -18,7 +18,7 @@ fn open(status: &api::Status) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_file_says_now_is_in_force_at_once() {
+async fn reloaded_settings_take_effect_immediately() {
     let server = Server::start();
     let first = Config { pool_size: 1, workers: 1, query_wait_timeout_ms: 300, ..config() };
     let running = start(first.clone(), &[server.address()], Some(1));
@@ -32,7 +32,7 @@ async fn what_the_file_says_now_is_in_force_at_once() {
     assert!(b.batch_execute("select 1").await.is_err(), "there is one connection only");
     let b = running.connect(Endpoint::Write).await;
 
-    // More connections, also for one that waits already.
+    // A larger pool also serves a client that is already waiting.
     let patient = Config { query_wait_timeout_ms: 20_000, ..first };
     reload(&running, &admin, &patient).await;
     let larger = Config { pool_size: 3, ..patient };
@@ -47,7 +47,7 @@ async fn what_the_file_says_now_is_in_force_at_once() {
     c.batch_execute("begin").await.unwrap();
     running.eventually("all have one", |status| open(status) == 3).await;
 
-    // Fewer: what is lent is closed when it comes back.
+    // With a smaller pool, checked-out connections are closed when they are released.
     reload(&running, &admin, &Config { pool_size: 1, ..larger.clone() }).await;
     for client in [&a, &b, &c] {
         client.batch_execute("select 1; commit").await.unwrap();
@@ -55,7 +55,7 @@ async fn what_the_file_says_now_is_in_force_at_once() {
     running.eventually("one is left", |status| open(status) == 1).await;
     a.batch_execute("select 1").await.unwrap();
 
-    // Nobody is sent away when fewer may come.
+    // Lowering the client limit disconnects no client.
     reload(&running, &admin, &Config { clients_max: 2, ..larger.clone() }).await;
     a.batch_execute("select 1").await.unwrap();
     let refused = running.try_connect(Endpoint::Write).await.err().unwrap();
@@ -63,7 +63,7 @@ async fn what_the_file_says_now_is_in_force_at_once() {
     reload(&running, &admin, &larger).await;
     running.connect(Endpoint::Write).await;
 
-    // Who comes now has a connection of its own, and who was there shares as before.
+    // New clients get dedicated connections, and existing clients continue to share.
     reload(&running, &admin, &Config { pool_mode: PoolMode::Session, ..larger.clone() }).await;
     let own = running.connect(Endpoint::Write).await;
     let pid = "select pg_backend_pid()";
@@ -83,7 +83,7 @@ async fn what_the_file_says_now_is_in_force_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_with_a_mistake_changes_nothing() {
+async fn an_invalid_configuration_file_changes_nothing() {
     let server = Server::start();
     let running = start(Config { pool_size: 4, ..config() }, &[server.address()], Some(1));
     let admin = console(&running).await;
@@ -93,7 +93,7 @@ async fn a_file_with_a_mistake_changes_nothing() {
     assert_eq!((said.code().code(), said.message()), ("F0000", "agent.toml:7: pool_size"));
     assert!(said.hint().unwrap().contains("Nothing was changed"), "{said:?}");
     assert_eq!(setting(&admin, "pool_size").await.as_deref(), Some("4"));
-    // What cannot be changed stays as it is, and what can does not wait for it.
+    // Fixed settings keep their values, and do not delay the changeable ones.
     reload(&running, &admin, &Config { pool_size: 5, workers: 3, ..config() }).await;
     assert_eq!(setting(&admin, "pool_size").await.as_deref(), Some("5"));
     assert_eq!(setting(&admin, "workers").await.as_deref(), Some("0"));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// What says that a client wants this node.
+/// The connection option that requests this node.
 fn wants(route: &str) -> String {
     format!("password='{PASSWORD}' options='-c synapsedb.route={route}'")
 }
@@ -21,7 +21,7 @@ async fn pair(config: Config) -> ([(Server, String); 2], TestRouter) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replication_connection_goes_to_the_node_that_it_names() {
+async fn a_replication_connection_is_routed_to_the_requested_node() {
     let ([(_one, first), (two, second)], running) = pair(config()).await;
     for (endpoint, route, expected) in [
         (Endpoint::Read, "node:1", &first),
@@ -38,7 +38,7 @@ async fn a_replication_connection_goes_to_the_node_that_it_names() {
             assert!(done && said.starts_with(expected), "{endpoint:?} {route} {kind}: {said}");
         }
     }
-    // Without a word it goes where its endpoint leads.
+    // Without a route, the endpoint's default applies.
     let extra = format!("password='{PASSWORD}' replication=database");
     for (endpoint, expected) in [(Endpoint::Split, &second), (Endpoint::Write, &second)] {
         let (done, said) = running.psql(endpoint, &extra, "IDENTIFY_SYSTEM").await;
@@ -56,7 +56,7 @@ async fn a_replication_connection_goes_to_the_node_that_it_names() {
         assert!(!done && said.contains(why), "{said}");
     }
 
-    // A client as its users have it, which opens two such connections.
+    // A real client, which opens two such connections.
     let backup = tempfile::tempdir().unwrap();
     let conninfo = format!(
         "host=127.0.0.1 port={} user={USER} {}",
@@ -71,9 +71,9 @@ async fn a_replication_connection_goes_to_the_node_that_it_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_keeps_its_connection_begins_at_the_node_that_it_names() {
+async fn a_session_with_a_dedicated_connection_is_routed_to_the_requested_node() {
     let session = Config { pool_mode: PoolMode::Session, ..config() };
-    // In transaction mode what cannot be set later keeps the connection.
+    // In transaction mode, a setting that cannot be applied later pins the connection.
     for (config, more) in [(session, ""), (config(), " -c log_connections=on")] {
         let ([(one, _), (two, _)], running) = pair(config).await;
         for (endpoint, route, expected) in [

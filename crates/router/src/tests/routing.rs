@@ -9,16 +9,16 @@ use super::server::kill_softly;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_go_where_they_should_and_authenticate_with_the_server() {
+async fn sessions_are_routed_by_endpoint_and_authenticate_with_the_server() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let running = start(config(), &addresses, Some(2));
 
     let write = running.connect(Endpoint::Write).await;
     assert_eq!(server_port(&write).await, servers[1].port);
-    // Behind its first statement the router asks that server about functions, which counts while it lasts.
+    // After its first statement, the router queries that server for functions, which counts as a transaction.
     write.batch_execute("select 1").await.unwrap();
-    // The own node is nearer: readers go there until the other one has less than half as many. All stay where they are.
+    // Readers prefer the local node until the other has less than half as many. Existing sessions do not move.
     let mut reads = Vec::new();
     for _ in 0..5 {
         reads.push(running.connect(Endpoint::Read).await);
@@ -37,7 +37,7 @@ async fn sessions_go_where_they_should_and_authenticate_with_the_server() {
     assert_eq!(ports().await, [own, own, own, own, other]);
     reads[0].batch_execute("commit").await.unwrap();
     assert_eq!(ports().await, [own, own, own, own, other]);
-    // Whoever does not care which node it is gets the one with the least to do, and the own one on a tie.
+    // A client that accepts any node gets the least loaded one, or the local node on a tie.
     reads[4].batch_execute("set synapsedb.consistency = eventual").await.unwrap();
     assert_eq!(server_port(&reads[4]).await, own);
     let clients = |status: &api::Status| status.endpoints.iter().map(|e| e.clients).sum::<usize>();
@@ -76,7 +76,7 @@ async fn sessions_go_where_they_should_and_authenticate_with_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_answers_copy_and_cancel_pass_through() {
+async fn large_results_copy_and_cancel_requests_are_forwarded() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let running = start(config(), &addresses, Some(1));
@@ -93,7 +93,7 @@ async fn large_answers_copy_and_cancel_pass_through() {
     assert_eq!(rows.len(), 20_000);
     assert_eq!(rows[19_999].get::<_, i32>(0), 19_999);
 
-    // The cancel request is a connection of its own and carries no name of a node; it finds its server.
+    // The cancel request uses a separate connection and names no node, but still reaches its server.
     let cancel = client.cancel_token();
     let sleeping = client.batch_execute("select pg_sleep(60)");
     let cancelling = async {
@@ -108,7 +108,7 @@ async fn large_answers_copy_and_cancel_pass_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_primary_takes_the_write_sessions_over() {
+async fn write_sessions_move_to_a_new_primary() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let mut config = config();
@@ -129,7 +129,7 @@ async fn a_new_primary_takes_the_write_sessions_over() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     running.appoint(Some(2));
 
-    // The idle one moves at once, an open transaction may end, whoever does not end is ended; all go on.
+    // The idle session moves immediately, an open transaction may finish, and a slow one is aborted. All continue.
     assert_eq!(server_port(&idle).await, servers[1].port);
     quick.batch_execute("commit").await.unwrap();
     assert_eq!(server_port(&quick).await, servers[1].port);
@@ -142,7 +142,7 @@ async fn a_new_primary_takes_the_write_sessions_over() {
     assert_eq!(code(&told), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{told:?}");
     stuck.batch_execute("rollback").await.unwrap();
     assert_eq!(server_port(&stuck).await, servers[1].port);
-    // What was still running does not go on, and the quick one's commit counts.
+    // The running statement was stopped, and the quick transaction has committed.
     let old = running_client(&servers[0]).await;
     let row = old.query_one("select count(*) from t", &[]).await.unwrap();
     assert_eq!(row.get::<_, i64>(0), 1);
@@ -163,13 +163,13 @@ async fn running_client(server: &Server) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_server_is_told_and_the_next_session_goes_elsewhere() {
+async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
     let mut servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let running = start(config(), &addresses, Some(1));
     let client = running.connect(Endpoint::Write).await;
     let other = running.connect(Endpoint::Write).await;
-    // The backend is gone without a word: the router says what the server cannot.
+    // The backend exits without sending an error, so the router reports the loss.
     let pid = backend_pid(&client).await;
     let sleeping = async {
         let lost = client.batch_execute("select pg_sleep(60)").await.unwrap_err();
@@ -181,14 +181,14 @@ async fn a_lost_server_is_told_and_the_next_session_goes_elsewhere() {
         server::kill(pid);
     };
     tokio::join!(sleeping, killing);
-    // The server restarts itself after that; the session goes on.
+    // The server then restarts, and the session continues.
     let written = async {
         while client.batch_execute("create table if not exists lost (i int)").await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     within("the session goes on", Duration::from_secs(10), written).await;
-    // Whoever was in a transaction stays in one that has failed, until it is ended.
+    // A client that was in a transaction stays in a failed transaction until it ends it.
     other.batch_execute("begin").await.unwrap();
     server::kill(backend_pid(&other).await);
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -205,16 +205,16 @@ async fn a_lost_server_is_told_and_the_next_session_goes_elsewhere() {
     };
     within("the other session goes on", Duration::from_secs(10), written).await;
     assert!(other.batch_execute("select * from never").await.is_err());
-    // Nobody's home decides where the next reader goes first.
+    // No session's home node affects where the next reader goes first.
     drop((client, other));
     running.eventually("both have gone", |status| status.clients == 0).await;
 
-    // A read passes over the dead server although gossip still believes in it.
+    // A read skips the dead server although gossip still reports it as alive.
     servers[0].stop_at_once();
     let read = running.connect(Endpoint::Read).await;
     assert_eq!(server_port(&read).await, servers[1].port);
     assert!(running.handle.status().totals.connect_failures >= 1);
-    // A write waits for a primary that answers …
+    // A write waits for a responsive primary …
     let write = running.connect(Endpoint::Write).await;
     let begun = Instant::now();
     let refused = write.batch_execute("select 1").await.unwrap_err();
@@ -232,7 +232,7 @@ async fn a_lost_server_is_told_and_the_next_session_goes_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_to_serve_is_said_with_the_reasons() {
+async fn the_error_explains_why_no_node_is_available() {
     let server = Server::start();
     let nowhere = ["127.0.0.1:1".to_owned(), "127.0.0.1:1".to_owned()];
     let running = start_with(config(), &nowhere, None, &server.address());
@@ -250,7 +250,7 @@ async fn nobody_to_serve_is_said_with_the_reasons() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_vanish_leave_nothing_behind() {
+async fn an_abrupt_client_disconnect_leaves_no_backend_or_session() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     let mut config = tokio_postgres::Config::new();
@@ -260,7 +260,7 @@ async fn clients_that_vanish_leave_nothing_behind() {
     let pid = backend_pid(&client).await;
     let query = tokio::spawn(async move { client.batch_execute("select pg_sleep(60)").await });
     tokio::time::sleep(Duration::from_millis(200)).await;
-    // The socket closes in the middle of a query, without a word.
+    // The socket closes abruptly in the middle of a query.
     connection.abort();
     query.await.unwrap().unwrap_err();
     let direct = running_client(&server).await;
@@ -301,7 +301,7 @@ async fn a_stopping_agent_ends_its_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_that_drain_are_still_seen() {
+async fn draining_sessions_remain_visible_in_the_status() {
     let server = Server::start();
     let mut config = config();
     config.drain_ms = 4_000;
@@ -331,7 +331,7 @@ async fn sessions_that_drain_are_still_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_leave_a_node_that_is_too_far_behind() {
+async fn reads_avoid_a_node_with_excessive_replication_lag() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let running = start(config(), &addresses, Some(1));
@@ -361,7 +361,7 @@ async fn reads_leave_a_node_that_is_too_far_behind() {
     .await;
     let told = route().await;
     assert!(told.starts_with("node 2: ") && told.contains("node 1 is 10001 ms behind"), "{told}");
-    // The write endpoint is not concerned, and if all are so far behind, all are read from.
+    // The write endpoint is unaffected, and if all nodes lag, all are used for reads.
     assert_eq!(server_port(&running.connect(Endpoint::Write).await).await, servers[0].port);
     lag([20_000, 30_000]);
     within("nobody is named", Duration::from_secs(5), async {
@@ -375,13 +375,13 @@ async fn reads_leave_a_node_that_is_too_far_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_global_read_names_who_says_nothing() {
+async fn a_failed_global_read_names_the_unresponsive_node() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     for endpoint in [Endpoint::Read, Endpoint::Write] {
         let client = running.connect(endpoint).await;
         client.batch_execute("set synapsedb.consistency = global").await.unwrap();
-        // This router has no replication that could say how far its node is.
+        // This router has no replication component that could report its node's position.
         let refused = client.batch_execute("select 1").await.unwrap_err();
         assert_eq!(code(&refused).map(SqlState::code), Some("SY002"), "{refused:?}");
         let message = refused.as_db_error().unwrap().message();
@@ -391,7 +391,7 @@ async fn a_global_read_names_who_says_nothing() {
     running.end().await;
 }
 
-/// A way to a server that breaks off the first session as soon as it asks something: the port, and how many came.
+/// A proxy that drops the first session at its first query. Returns the port and the connection count.
 async fn brittle(to: u16) -> (u16, Arc<AtomicUsize>) {
     let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, came) = (door.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
@@ -426,21 +426,21 @@ async fn brittle(to: u16) -> (u16, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_lost_during_a_login_is_tried_again() {
+async fn login_is_retried_if_the_server_connection_is_lost() {
     let server = Server::start();
     let (port, came) = brittle(server.port).await;
     let by_door = [format!("127.0.0.1:{port}")];
     let running = start_with(config(), &by_door, Some(1), &server.address());
     let client = running.connect(Endpoint::Write).await;
     assert_eq!(came.load(Ordering::SeqCst), 2);
-    // It is a session as any other: one server connection is as good as another to it.
+    // It is an ordinary session, which can use any server connection.
     kill_softly(&server, backend_pid(&client).await).await;
     backend_pid(&client).await;
     running.end().await;
 }
 
-/// A way to a server on which each session is ended as soon as it has begun, once that is switched on: what the server
-/// says then comes together with the end of the login, in part.
+/// A proxy that, once enabled, terminates each session right after it starts. Part of the server's error then arrives
+/// together with the end of the login.
 async fn abrupt(server: &Arc<Server>) -> (u16, Arc<AtomicBool>) {
     let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, is_on) = (door.local_addr().unwrap().port(), Arc::new(AtomicBool::new(false)));
@@ -451,7 +451,7 @@ async fn abrupt(server: &Arc<Server>) -> (u16, Arc<AtomicBool>) {
             tokio::spawn(async move {
                 let mut to = TcpStream::connect(("127.0.0.1", server.port)).await.unwrap();
                 let (mut said, mut passed, mut asked) = (Vec::new(), 0, [0; 4096]);
-                // Its process id and its key, and that it is ready.
+                // BackendKeyData and ReadyForQuery.
                 while is_on && !said.ends_with(b"Z\0\0\0\x05I") {
                     client.write_all(&said[passed..]).await.unwrap();
                     passed = said.len();
@@ -480,7 +480,7 @@ async fn abrupt(server: &Arc<Server>) -> (u16, Arc<AtomicBool>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_connection_that_ends_as_it_begins_takes_no_session_with_it() {
+async fn a_session_survives_the_immediate_loss_of_a_new_server_connection() {
     let server = Arc::new(Server::start());
     let (port, is_abrupt) = abrupt(&server).await;
     let short = Config { query_wait_timeout_ms: 3_000, ..config() };

@@ -14,11 +14,11 @@ pub(super) const USER: &str = "app";
 pub(super) const PASSWORD: &str = "correct horse";
 
 thread_local! {
-    /// How many servers the test of this thread has made.
+    /// The number of servers that this thread's test has created.
     static SERVERS: std::cell::Cell<usize> = const { std::cell::Cell::new(1) };
 }
 
-/// A running server on 127.0.0.1; it ends with the value.
+/// A running server on 127.0.0.1, which stops when dropped.
 pub(super) struct Server {
     pub(super) port: u16,
     process: Child,
@@ -53,7 +53,7 @@ impl Server {
             .unwrap()
             .args(["--username", USER, "--auth", "scram-sha-256", "--pwfile"])
             .arg(password.path())
-            // As a managed server has it, whatever the locale of the machine is.
+            // As on a managed server, regardless of the machine's locale.
             .args(["--encoding", "UTF8", "--locale", "C.UTF-8", "--pgdata"])
             .arg(&data)
             .stdout(Stdio::null())
@@ -67,7 +67,7 @@ impl Server {
         let process = run(&data, directory.path(), port, pair.is_some());
         let server = Self { port, process, _directory: directory };
         server.wait_ready();
-        // The same on all servers, as a login on one must be good on the others.
+        // The same on all servers, because a login on one must be valid on the others.
         let verifier = synapsedb_pg::scram::verifier(PASSWORD, [7; 16], 4096);
         let sql = format!("alter role {USER} password '{verifier}'");
         let extra = format!("dbname=postgres password='{PASSWORD}'");
@@ -104,7 +104,7 @@ impl Drop for Server {
     }
 }
 
-/// Ends one process at once.
+/// Kills one process immediately.
 pub(super) fn kill(pid: i32) {
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
 }
@@ -120,7 +120,7 @@ pub(super) fn psql_with(port: u16, extra: &str, sql: &str) -> std::process::Outp
         .unwrap()
 }
 
-/// Takes a base backup; answers the system identifier of the server that it came from.
+/// Takes a base backup, and returns the system identifier of its source server.
 pub(super) fn base_backup(conninfo: &str, directory: &Path) -> String {
     let taken = Command::new(bin_dir().join("pg_basebackup"))
         .args(["--checkpoint=fast", "--no-sync", "--dbname", conninfo, "--pgdata"])
@@ -142,7 +142,7 @@ fn psql(port: u16, database: &str, sql: &str) -> std::process::Output {
     psql_with(port, &format!("dbname={database} password='{PASSWORD}'"), sql)
 }
 
-/// As the server wants them: its key is nobody else's.
+/// Writes the files as the server requires: only their owner can read the key.
 fn write_pair(data: &Path, pair: &Pair) {
     for (name, text) in [("server.crt", &pair.certificate), ("server.key", &pair.key)] {
         let file = data.join(name);
@@ -168,7 +168,7 @@ fn run(data: &Path, sockets: &Path, port: u16, encrypted: bool) -> Child {
         .unwrap()
 }
 
-/// A program of the newest PostgreSQL of this machine, run as the user that may run it.
+/// A binary of the newest installed PostgreSQL, run as a user that may run it.
 fn as_postgres(program: &str) -> Command {
     let program = bin_dir().join(program);
     if !is_root() {

@@ -18,15 +18,15 @@ fn with(server_tls: ServerTls, authority: Option<&Authority>) -> Config {
     Config { server_tls, server_tls_ca_file: file.unwrap_or_default(), ..config() }
 }
 
-/// Whether the session's server connection is encrypted, as the server says.
+/// Whether the session's server connection is encrypted, according to the server.
 async fn is_encrypted(client: &Client) -> bool {
     let sql = "select ssl from pg_stat_ssl where pid = pg_backend_pid()";
     client.query_one(sql, &[]).await.unwrap().get(0)
 }
 
-/// What a client is told whom no server takes.
+/// The error for a client whose server connection is refused.
 async fn refusal(config: Config, control: &Server, server: &str) -> (String, String) {
-    // Roles are asked of one server, sessions are of another.
+    // Roles are looked up on one server, and sessions connect to another.
     let running = start_with(config, &[server.to_owned()], Some(1), &control.address());
     let error = running.try_connect(Endpoint::Read).await.err().unwrap();
     running.end().await;
@@ -40,7 +40,7 @@ fn acceptor(pair: &Pair) -> TlsAcceptor {
     tls::clients::acceptor(vec![certificate], key, None, None).unwrap()
 }
 
-/// Stands between the router and a server: the first bytes of every connection.
+/// A proxy between the router and a server that records the first bytes of every connection.
 async fn listen_in(port: u16) -> (String, Arc<Mutex<Vec<Vec<u8>>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -66,7 +66,7 @@ async fn listen_in(port: u16) -> (String, Arc<Mutex<Vec<Vec<u8>>>>) {
     (address, heard)
 }
 
-/// Ends the router's TLS with a certificate of his own, and speaks TLS with the server.
+/// Terminates the router's TLS with its own certificate, and connects to the server with TLS.
 async fn man_in_the_middle(port: u16, pair: &Pair, server_authority: &Authority) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -100,7 +100,7 @@ async fn man_in_the_middle(port: u16, pair: &Pair, server_authority: &Authority)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_goes_to_a_server_that_offers_tls_is_encrypted() {
+async fn server_connections_are_encrypted_if_the_server_offers_tls() {
     let authority = Authority::new("servers");
     let server = Server::start_encrypted(&authority.server(&["localhost"]));
     let (address, heard) = listen_in(server.port).await;
@@ -114,7 +114,7 @@ async fn what_goes_to_a_server_that_offers_tls_is_encrypted() {
     };
     let (slept, ()) = tokio::join!(client.batch_execute("select pg_sleep(60)"), cancelling);
     assert_eq!(code(&slept.unwrap_err()), Some(&SqlState::QUERY_CANCELED));
-    // A login and a cancel request at the least, and not one in clear.
+    // At least a login and a cancel request, and none in plaintext.
     let heard = heard.lock().clone();
     assert!(heard.len() >= 2 && heard.iter().all(|first| *first == ENCRYPTED), "{heard:?}");
     running.end().await;
@@ -140,7 +140,7 @@ async fn a_server_without_tls_is_used_or_refused_as_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_in_time() {
+async fn verify_full_checks_the_ca_host_name_and_validity_period() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let server = Server::start_encrypted(&ours.server(&["localhost", "127.0.0.1"]));
     let address = server.address();
@@ -173,13 +173,13 @@ async fn a_certificate_is_believed_from_the_right_authority_for_the_right_name_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_ends_tls_in_between_is_noticed() {
+async fn channel_binding_detects_a_man_in_the_middle() {
     let authority = Authority::new("servers");
     let server = Server::start_encrypted(&authority.server(&["localhost"]));
     let stranger = Authority::new("stranger");
     for own in [stranger.server(&["127.0.0.1"]), stranger.version_one("127.0.0.1")] {
         let between = man_in_the_middle(server.port, &own, &authority).await;
-        // Even though no certificate is looked at.
+        // The attack is detected even though no certificate is verified.
         let (code, text) = refusal(with(ServerTls::Require, None), &server, &between).await;
         assert_eq!(code, "08006");
         assert!(text.contains("channel binding") && text.contains("attacker"), "{text}");
@@ -188,7 +188,7 @@ async fn whoever_ends_tls_in_between_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_may_have_a_certificate_of_version_1() {
+async fn x509_v1_server_certificates_are_supported() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let server = Server::start_encrypted(&ours.version_one("127.0.0.1"));
     let address = server.address();
@@ -206,7 +206,7 @@ async fn a_server_may_have_a_certificate_of_version_1() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_connection_that_has_ended_is_noticed() {
+async fn a_closed_idle_tls_connection_is_detected() {
     let authority = Authority::new("servers");
     let server = Server::start_encrypted(&authority.server(&["localhost"]));
     let running = start(Config { pool_size: 1, ..config() }, &[server.address()], Some(1));

@@ -24,7 +24,7 @@ pub(super) async fn pair(config: Config) -> ([Server; 2], TestRouter) {
     let addresses = servers.each_ref().map(Server::address);
     let config = Config { consistency: Consistency::Eventual, ..config };
     let running = start(config, &addresses, Some(2));
-    // The primary may be read from as well, were it not so far behind.
+    // The primary would also serve reads, but its lag excludes it.
     let mut view = view(&[GossipStatus::Ready, GossipStatus::Ready]);
     let lagging = view.members.get_mut(&node(2)).and_then(|member| member.facts.as_mut());
     lagging.unwrap().lag_ms = 20_000;
@@ -63,7 +63,7 @@ fn count(server: &Server) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_statement_goes_where_it_belongs() {
+async fn reads_go_to_a_reader_and_writes_to_the_primary() {
     let (servers, running) = pair(config()).await;
     let [reader, primary] = servers.each_ref().map(|server| server.port.to_string());
     let client = running.connect(Endpoint::Split).await;
@@ -116,7 +116,7 @@ async fn each_statement_goes_where_it_belongs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_goes_by_its_first_statement_and_a_session_as_it_says() {
+async fn transactions_are_routed_by_their_first_statement_and_the_session_settings() {
     let (servers, running) = pair(config()).await;
     let [reader, primary] = servers.each_ref().map(|server| server.port.to_string());
     let client = running.connect(Endpoint::Split).await;
@@ -142,7 +142,7 @@ async fn a_transaction_goes_by_its_first_statement_and_a_session_as_it_says() {
     assert_eq!(code, "25006");
     client.batch_execute("reset default_transaction_read_only").await.unwrap();
     client.batch_execute("insert into t values (1)").await.unwrap();
-    // What the session wants of its statements.
+    // The session's route setting.
     client.batch_execute("set synapsedb.route = 'primary'").await.unwrap();
     assert_eq!(value(&client, port).await, primary);
     assert_eq!(value(&client, "show synapsedb.route").await, "write");
@@ -157,7 +157,7 @@ async fn a_transaction_goes_by_its_first_statement_and_a_session_as_it_says() {
         assert!(code == "22023" && message.contains("read, write, primary"), "{code} {message}");
     }
     assert_eq!(value(&client, port).await, reader, "the session goes on");
-    // Settings go with the session.
+    // Settings follow the session.
     client.batch_execute("set my.x = 'y'; set timezone = 'Europe/Rome'").await.unwrap();
     let both = "select current_setting('my.x') || current_setting('TimeZone')";
     assert_eq!(value(&client, both).await, "yEurope/Rome");
@@ -167,7 +167,7 @@ async fn a_transaction_goes_by_its_first_statement_and_a_session_as_it_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_stays_in_the_session_is_at_the_primary() {
+async fn session_state_is_kept_on_the_primary() {
     let (servers, running) = pair(config()).await;
     let [reader, primary] = servers.each_ref().map(|server| server.port.to_string());
     let client = running.connect(Endpoint::Split).await;
@@ -185,13 +185,13 @@ async fn what_stays_in_the_session_is_at_the_primary() {
         assert!(route.starts_with("node 2: the session keeps its connection"), "{route}");
         client.batch_execute(releases).await.unwrap();
     }
-    // A listener of the router's own hears for it at the primary.
+    // The router's shared listener on the primary receives its notifications.
     client.batch_execute("listen x").await.unwrap();
     let route = value(&client, "show synapsedb.last_route").await;
     assert!(route.starts_with("node 2: write: the statement writes"), "{route}");
     assert_eq!(value(&client, port).await, reader);
     client.batch_execute("unlisten x").await.unwrap();
-    // In a transaction on the reader there is no way to it, and none to write.
+    // A transaction on the reader can neither create session state nor write.
     for sql in [
         "listen x",
         "prepare p as select 1",
@@ -214,7 +214,7 @@ async fn what_stays_in_the_session_is_at_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guard_of_a_reader_is_not_left_behind() {
+async fn the_read_only_guard_does_not_leak_to_later_transactions() {
     let (servers, running) = pair(config()).await;
     let client = running.connect(Endpoint::Split).await;
     client.batch_execute("begin read only").await.unwrap();
@@ -222,11 +222,11 @@ async fn the_guard_of_a_reader_is_not_left_behind() {
     let (code, _) = refused(&client, "insert into t values (1)").await;
     assert_eq!(code, "25006");
     client.batch_execute("rollback").await.unwrap();
-    // What follows a COMMIT in the same request is no transaction of its own that may write.
+    // Statements after a COMMIT in the same request cannot write either.
     client.batch_execute("begin read only").await.unwrap();
     let (code, _) = refused(&client, "commit; insert into t values (1)").await;
     assert_eq!(code, "25006");
-    // A setting from within it goes with the session, and the guard does not.
+    // A setting changed in the transaction follows the session, but the guard does not.
     client.batch_execute("begin read only").await.unwrap();
     client.batch_execute("set work_mem = '5MB'").await.unwrap();
     client.batch_execute("commit").await.unwrap();
@@ -240,7 +240,7 @@ async fn the_guard_of_a_reader_is_not_left_behind() {
         assert_eq!(value(&client, "select 1 |+| 2").await, "3");
     }
     assert_eq!((count(&servers[0]), count(&servers[1])), ("0".to_owned(), "4".to_owned()));
-    // Connections that were guarded serve the other endpoints as all do.
+    // Previously guarded connections serve the other endpoints normally.
     for endpoint in [Endpoint::Read, Endpoint::Write] {
         let other = running.connect(endpoint).await;
         for _ in 0..4 {
@@ -270,7 +270,7 @@ async fn a_hidden_write_is_run_again_on_the_primary() {
     assert!(route.starts_with("node 2: write: the statement attempted a write"), "{route}");
     assert_eq!(value(&client, "select 40 |+| 2").await, "42");
     assert_eq!((count(&servers[1]), misjudged()), ("2".into(), 1), "it is remembered");
-    // Prepared, by name and without one; the second time at once.
+    // Prepared, both named and unnamed; the second execution goes directly to the primary.
     for round in 1..3 {
         let sum = client.prepare("select $1::int |+| $2::int").await.unwrap();
         for _ in 0..2 {
@@ -284,7 +284,7 @@ async fn a_hidden_write_is_run_again_on_the_primary() {
     let rows = client.query_typed("select $1 |+| 1", &typed).await.unwrap();
     assert_eq!(rows[0].get::<_, i32>(0), 8);
     assert_eq!((count(&servers[0]), count(&servers[1]), misjudged()), ("0".into(), "7".into(), 3));
-    // Several statements in one Query: none of their answers comes twice.
+    // Several statements in one Query: no response is duplicated.
     let rows = client.simple_query("select 1; select 2 |+| 2; select 3").await.unwrap();
     let rows: Vec<_> = rows
         .iter()
@@ -295,22 +295,22 @@ async fn a_hidden_write_is_run_again_on_the_primary() {
         .collect();
     assert_eq!(rows, ["1", "4", "3"]);
     assert_eq!((count(&servers[0]), count(&servers[1])), ("0".into(), "8".into()));
-    // When something was passed on already, the error is the client's, and the text is known from then on.
+    // If part of the response was already forwarded, the client gets the error, and the query is then known to write.
     let large = "select repeat('x', 100), case when i < 50000 then 0 else 1 |+| 1 end from generate_series(1, 50000) i";
     let (code, _) = refused(&client, large).await;
     assert_eq!((code.as_str(), count(&servers[1])), ("25006", "8".into()));
     client.simple_query(large).await.unwrap();
     assert_eq!((count(&servers[0]), count(&servers[1])), ("0".into(), "9".into()));
-    // In a transaction that the client has called read only, the server's error is the answer.
+    // In a transaction that the client declared read-only, the client gets the server's error.
     client.batch_execute("begin read only").await.unwrap();
     assert_eq!(refused(&client, "select 5 |+| 5").await.0, "25006");
     client.batch_execute("rollback").await.unwrap();
     running.end().await;
 }
 
-/// No node says here how far it is, so that what was written is known by the session's token alone.
+/// No node reports its position here, so only the session's token records the write.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_function_has_written_is_in_the_token_of_the_session() {
+async fn the_session_token_includes_writes_by_functions() {
     let (_servers, running) = pair(config()).await;
     let client = running.connect(Endpoint::Split).await;
     client.batch_execute("set synapsedb.consistency = session").await.unwrap();
@@ -321,7 +321,7 @@ async fn what_a_function_has_written_is_in_the_token_of_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pipelined_requests_are_told_apart() {
+async fn pipelined_requests_are_routed_individually() {
     let (servers, running) = pair(config()).await;
     let client = running.connect(Endpoint::Split).await;
     let texts = [
@@ -362,7 +362,7 @@ async fn pipelined_requests_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_function_that_is_made_anew_is_noticed() {
+async fn routing_follows_the_redefinition_of_a_function() {
     let (servers, running) = pair(Config { split_names_max_age_ms: 3_600_000, ..config() }).await;
     let [reader, primary] = servers.each_ref().map(|server| server.port.to_string());
     let client = running.connect(Endpoint::Split).await;
@@ -376,7 +376,7 @@ async fn a_function_that_is_made_anew_is_noticed() {
     assert_eq!(value(&client, "select plain()").await, primary);
     assert_eq!(value(&other, "select plain()").await, primary);
     assert_eq!(by_name().await, primary);
-    // Also by another endpoint, and in a transaction.
+    // Also through another endpoint, and in a transaction.
     let write = running.connect(Endpoint::Write).await;
     write.batch_execute("begin; alter function plain() stable; commit").await.unwrap();
     assert_eq!(value(&client, "select plain()").await, reader);
@@ -385,7 +385,7 @@ async fn a_function_that_is_made_anew_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_go_on_without_a_primary() {
+async fn reads_continue_without_a_primary() {
     let (servers, running) = pair(config()).await;
     let client = running.connect(Endpoint::Split).await;
     assert_eq!(server_port(&client).await, servers[0].port);
@@ -416,7 +416,7 @@ async fn reads_go_on_without_a_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_other_endpoints_follow_the_session() {
+async fn read_and_write_endpoints_honor_the_route_setting() {
     let (servers, running) = pair(config()).await;
     let read = running.connect(Endpoint::Read).await;
     assert_eq!(server_port(&read).await, servers[0].port);

@@ -13,14 +13,14 @@ use super::*;
 use crate::wire::event_loop::{self, EventLoop, Listener};
 use crate::wire::socket::Socket;
 
-/// A handshake that names these protocols, with what the server has shown taken unseen: the tests are of our side.
+/// A connector that offers these protocols and accepts any certificate, because the tests concern the router's side.
 fn connector(protocols: &[&[u8]]) -> TlsConnector {
     let mut config = client_config(SslMode::Require, Arc::new(rustls::RootCertStore::empty()));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     TlsConnector::from(Arc::new(config))
 }
 
-/// What the router answers to a startup packet in a TLS connection that begins at once: the first bytes.
+/// The first bytes of the router's response to a startup packet on a direct TLS connection.
 async fn begin_at_once(running: &TestRouter, protocols: &[&[u8]]) -> std::io::Result<Vec<u8>> {
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await?;
     let name = ServerName::try_from("localhost").unwrap();
@@ -35,7 +35,7 @@ async fn begin_at_once(running: &TestRouter, protocols: &[&[u8]]) -> std::io::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_may_begin_at_once_if_it_names_the_protocol() {
+async fn direct_tls_requires_the_postgresql_alpn_protocol() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     for protocols in [&[&b"postgresql"[..]][..], &[b"h2", b"postgresql"]] {
@@ -43,15 +43,15 @@ async fn tls_may_begin_at_once_if_it_names_the_protocol() {
         let offered = String::from_utf8_lossy(&answer);
         assert!(answer.starts_with(b"R") && offered.contains("SCRAM-SHA-256-PLUS"), "{offered}");
     }
-    // Without it the connection ends without a word of PostgreSQL, and so it does with another one.
+    // Without ALPN, or with another protocol, the connection closes without any PostgreSQL message.
     assert!(begin_at_once(&running, &[]).await.is_ok_and(|answer| answer.is_empty()));
     assert!(begin_at_once(&running, &[b"http/1.1"]).await.is_err());
     let counted = "synapsedb_router_refused_total{reason=\"tls\"} 2";
     running.eventually("both are counted", |_| running.metrics().contains(counted)).await;
-    // A handshake that is none ends, too.
+    // An invalid handshake also closes the connection.
     let answer = running.say(Endpoint::Write, &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5]).await;
     assert!(!answer.starts_with(b"E") && !answer.starts_with(b"R"), "{answer:?}");
-    // In a connection that is encrypted nobody asks for it again.
+    // An encrypted connection cannot request TLS again.
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let mut stream = connector(&[b"postgresql"]).connect(name, tcp).await.unwrap();
@@ -63,7 +63,7 @@ async fn tls_may_begin_at_once_if_it_names_the_protocol() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_tls_holds_back_is_sent_as_soon_as_the_peer_takes_it() {
+async fn buffered_tls_data_is_flushed_when_the_socket_becomes_writable() {
     // On a thread of its own, as a worker is.
     tokio::task::block_in_place(|| event_loop::run(hold_back_and_send)).unwrap();
 }
@@ -116,7 +116,7 @@ fn shown(pair: &Pair) -> ClientFiles {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_needs_a_certificate_comes_in_with_its_own_only() {
+async fn a_required_client_certificate_must_match_the_role() {
     let (ours, other) = (Authority::new("clients"), Authority::new("others"));
     let server = Server::start();
     let pair = CertificateRole { certificate: "robot".to_owned(), role: USER.to_owned() };
@@ -165,7 +165,7 @@ async fn a_client_that_needs_a_certificate_comes_in_with_its_own_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_may_be_shown_must_be_right() {
+async fn an_optional_client_certificate_must_be_valid_if_presented() {
     let (ours, other) = (Authority::new("clients"), Authority::new("others"));
     let server = Server::start();
     let config = Config {
@@ -186,7 +186,7 @@ async fn a_certificate_that_may_be_shown_must_be_right() {
     running.end().await;
 }
 
-/// The certificate that the router shows to whoever comes now.
+/// The certificate that the router currently presents to new clients.
 async fn certificate_shown(running: &TestRouter) -> Vec<u8> {
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
@@ -195,7 +195,7 @@ async fn certificate_shown(running: &TestRouter) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changed_certificates_are_shown_to_those_who_come_next() {
+async fn reloaded_certificates_are_used_for_new_connections() {
     let server = Server::start();
     let config = Config { tls_reload_interval_ms: 20, ..config() };
     let running = start(config, &[server.address()], Some(1));
@@ -204,7 +204,7 @@ async fn changed_certificates_are_shown_to_those_who_come_next() {
     let (old, pem) = (certificate_shown(&running).await, |file| std::fs::read(file).unwrap());
     let files = running.files.clone();
     let before = [pem(&files.certificate), pem(&files.key)];
-    // One that stays in a connection to the end.
+    // This client stays connected until the end.
     let tcp = TcpStream::connect(("127.0.0.1", running.port(Endpoint::Read))).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let mut stays = connector(&[b"postgresql"]).connect(name, tcp).await.unwrap();
@@ -214,14 +214,14 @@ async fn changed_certificates_are_shown_to_those_who_come_next() {
     for (failed, (certificate, key)) in [
         ("nonsense", "nonsense"),
         ("", ""),
-        // The certificate is there before its key, as when one file is copied after the other.
+        // The certificate is replaced before its key, as when the files are copied one after the other.
         (new.certificate.as_str(), std::str::from_utf8(&before[1]).unwrap()),
         (late.certificate.as_str(), late.key.as_str()),
     ]
     .into_iter()
     .enumerate()
     {
-        // In one step each, so that each is seen once.
+        // Each file is replaced atomically, so that each change is seen once.
         let failures = || {
             let text = running.metrics();
             let line = text.lines().find(|line| line.contains("reload_failures_total ")).unwrap();
@@ -240,7 +240,7 @@ async fn changed_certificates_are_shown_to_those_who_come_next() {
     assert_ne!(certificate_shown(&running).await, old);
     let expires = "synapsedb_router_certificate_expires_timestamp_seconds 2524608000";
     assert!(running.metrics().contains(expires), "{}", running.metrics());
-    // With the new certificate a password is bound to it, and who came before goes on.
+    // Channel binding uses the new certificate, and existing connections continue.
     let extra = format!("password='{PASSWORD}' sslmode=require channel_binding=require");
     let (fine, said) = running.psql(Endpoint::Write, &extra, "select 'in'").await;
     assert!(fine && said == "in", "{said}");
@@ -253,7 +253,7 @@ async fn changed_certificates_are_shown_to_those_who_come_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_certificate_is_refused_from_the_moment_on_in_which_it_is_listed() {
+async fn a_certificate_is_rejected_once_the_crl_lists_it() {
     let authority = Authority::new("clients");
     let (good, bad) = (authority.client(USER), authority.client(USER));
     let lists = tempfile::NamedTempFile::new().unwrap();
@@ -283,7 +283,7 @@ async fn a_revoked_certificate_is_refused_from_the_moment_on_in_which_it_is_list
     assert!(!fine && said.contains("revoked"), "{said}");
     let (fine, said) = ask(&good_shown).await;
     assert!(fine, "{said}");
-    // A list that cannot be read lets nobody in who was revoked before.
+    // An unreadable list does not admit previously revoked certificates.
     replace(lists.path(), "nonsense");
     let failed = "synapsedb_router_certificate_reload_failures_total 1";
     running.eventually("it is refused", |_| running.metrics().contains(failed)).await;

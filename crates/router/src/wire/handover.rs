@@ -33,20 +33,20 @@ use crate::config::Endpoint;
 /// How long either agent waits for the other.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// What goes with a connection. Agents of neighbouring versions read each other's: a new field needs a default.
+/// The data sent with a connection. Agents of adjacent versions exchange tickets, so a new field needs a default.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ticket {
     pub(crate) endpoint: Endpoint,
-    /// Cancel requests look for it there.
+    /// Cancel requests are routed to this worker.
     pub(crate) worker: u16,
-    /// Nothing for a client that has only just connected.
+    /// `None` for a client that has only just connected.
     pub(crate) session: Option<serde_json::Value>,
 }
 
-/// Where the workers of an agent leave their clients.
+/// Collects the clients that the workers of an agent hand over.
 #[derive(Default)]
 pub(crate) struct Handover {
-    /// From now on they do.
+    /// The handover has started.
     pub(crate) begun: CancellationToken,
     clients: Mutex<Clients>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Handover {
 #[derive(Default)]
 pub struct Clients {
     sessions: Vec<(Ticket, OwnedFd, Option<ServerConnection>)>,
-    /// They stay open, so that nobody is refused in between.
+    /// They stay open, so that no connection is refused during the handover.
     listeners: Vec<(Endpoint, TcpListener)>,
 }
 
@@ -94,11 +94,11 @@ impl Handover {
 }
 
 impl Clients {
-    /// Waits for the next agent of a node, which `make_way` lets start, and gives them to it. Answers the relays.
-    /// Blocks, within a runtime.
+    /// Waits for the node's next agent, which `make_way` allows to start, and passes the clients to it. Returns the
+    /// relays. Blocks, and must be called within a runtime.
     ///
     /// # Errors
-    /// None comes in time, or it ends. The connections that it has not got are closed.
+    /// No agent connects in time, or it exits. The connections that it has not received are closed.
     pub fn pass_on(self, node: Uuid, make_way: impl FnOnce()) -> Result<JoinSet<io::Result<()>>> {
         let door = UnixListener::bind_addr(&address(node)?)?;
         sockopt::set_socket_timeout(&door, sockopt::Timeout::Recv, Some(PATIENCE))?;
@@ -133,7 +133,7 @@ impl Clients {
     }
 }
 
-/// Until the agent ends the session, which it also does when the client has gone.
+/// Relays until the agent ends the session, which it also does when the client disconnects.
 async fn relay(
     client: tokio_rustls::Accept<tokio::net::TcpStream>,
     mut agent: tokio::net::UnixStream,
@@ -152,7 +152,7 @@ async fn relay(
     to_client.shutdown().await
 }
 
-/// Takes what the former agent of a node has left, if one waits. Blocks.
+/// Receives the clients of the node's former agent, if one is waiting. Blocks.
 pub(crate) fn receive(node: Uuid, mut take: impl FnMut(Ticket, OwnedFd)) -> Result<()> {
     let Ok(former) = UnixStream::connect_addr(&address(node)?) else { return Ok(()) };
     let mut former = trusted(former)?;
@@ -193,12 +193,12 @@ fn send(mut to: &UnixStream, ticket: &Ticket, client: BorrowedFd<'_>) -> io::Res
     to.write_all(&ticket)
 }
 
-/// No file: the path of a node's directory may be too long for a socket.
+/// An abstract address, because the path of a node's directory may be too long for a socket.
 fn address(node: Uuid) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("synapsedb-handover-{node}"))
 }
 
-/// Everybody on the machine reaches such an address, and a ticket is as good as a password.
+/// Any local process can connect to such an address, and a ticket is equivalent to a password.
 fn trusted(other: UnixStream) -> Result<UnixStream> {
     let user = sockopt::socket_peercred(&other)?.uid;
     anyhow::ensure!(

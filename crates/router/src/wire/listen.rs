@@ -11,7 +11,7 @@ use synapsedb_cluster::os::tcp;
 
 use crate::config::Endpoint;
 
-/// Connections that the kernel holds for us until they are accepted.
+/// The length of the listen queue.
 const BACKLOG: i32 = 1024;
 
 /// Binds an endpoint with SO_REUSEPORT, so that each agent of a machine listens on the same address.
@@ -60,9 +60,9 @@ pub(crate) fn all(
     Ok(Listeners { read: bind(read, Endpoint::Read)?, write: bind(write, Endpoint::Write)?, split })
 }
 
-/// Small messages go out at once, and a peer that has vanished is noticed.
+/// Sends small messages without delay, and enables the detection of lost peers.
 pub(crate) fn tune(stream: &impl AsFd, keepalive_ms: u64) -> io::Result<()> {
     let idle = Duration::from_millis(keepalive_ms);
-    // Bytes that stay unacknowledged this long mean the same as probes that stay unanswered.
+    // Data that is unacknowledged for this long counts like unanswered keepalive probes.
     tcp::tune(stream, tcp::Timeouts { idle, probe_interval: idle / 3, unacknowledged: idle * 2 })
 }

@@ -6,10 +6,10 @@ use synapsedb_pg::wire::startup as wire;
 /// Tag and length of a message.
 pub(crate) const HEADER_BYTES: usize = 5;
 
-/// A message's header: its tag and the length of its body; `None` while it is cut off.
+/// A message's header: its tag and the length of its body; `None` if it is incomplete.
 ///
 /// # Errors
-/// The length is impossible.
+/// The length is invalid.
 pub(crate) fn header(data: &[u8]) -> Result<Option<(u8, usize)>, Failure> {
     let Some(&[tag, a, b, c, d]) = data.first_chunk() else { return Ok(None) };
     let length = u32::from_be_bytes([a, b, c, d]);
@@ -23,7 +23,7 @@ pub(crate) fn violation(message: String) -> Failure {
     Failure { sqlstate: "08P01", message, hint: String::new() }
 }
 
-/// An error of the router's own, in the words of the protocol.
+/// One of the router's own errors, with the fields of an ErrorResponse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     /// Five characters.
@@ -91,19 +91,19 @@ pub(crate) fn message(tag: u8, parts: &[&[u8]]) -> Bytes {
     message.into()
 }
 
-/// A text up to its end, and what follows.
+/// A NUL-terminated string, and the bytes after it.
 pub(crate) fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = bytes.iter().position(|&byte| byte == 0)?;
     Some((&bytes[..end], &bytes[end + 1..]))
 }
 
-/// The second text of a body: the statement that a Bind names, or the text of a Parse.
+/// The second string of a body: the statement that a Bind names, or the query of a Parse.
 pub(crate) fn second_text(body: &[u8]) -> Option<&[u8]> {
     let (_, rest) = split_text(body)?;
     split_text(rest).map(|(text, _)| text)
 }
 
-/// The cancel request for the session that was told this BackendKeyData body (process id and key).
+/// The cancel request for the session with this BackendKeyData body (process ID and key).
 pub(crate) fn cancel_request(key_data: &[u8]) -> Bytes {
     let mut request = Vec::with_capacity(8 + key_data.len());
     request.put_u32(u32::try_from(8 + key_data.len()).unwrap_or(u32::MAX));
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_read_as_it_was_written() {
+    fn error_fields_round_trip() {
         let failure = Failure {
             sqlstate: "57P01",
             message: "moved".to_owned(),
@@ -169,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_input_makes_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = error_field(&bytes, b'C');
         }
     }

@@ -3,26 +3,26 @@
 
 use super::messages::{HEADER_BYTES, header};
 
-/// How much of a request is there.
+/// How much of a request has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// More must come.
+    /// More input is needed.
     Partial,
-    /// All of it, in so many bytes.
+    /// The complete request, with its length in bytes.
     Whole(usize),
-    /// It goes on after what is there, and nobody can say how: it is longer than what is kept, or the client wants
-    /// answers before its end (Flush).
+    /// The request continues in an unknown way: it exceeds the buffer limit, or the client wants responses before its
+    /// end (Flush).
     Open,
 }
 
-/// How much of the first request in `data` is there, of which `max` bytes are waited for.
+/// How much of the first request in `data` has arrived, waiting for at most `max` bytes.
 pub(crate) fn extent(data: &[u8], max: usize) -> Extent {
     let mut at = 0;
     loop {
         let (tag, length) = match header(&data[at..]) {
             Ok(Some(header)) => header,
             Ok(None) => return Extent::Partial,
-            // Whoever passes it on says what is wrong with it.
+            // The error is reported when the message is forwarded.
             Err(_) => return Extent::Open,
         };
         at += HEADER_BYTES + length;
@@ -38,7 +38,7 @@ pub(crate) fn extent(data: &[u8], max: usize) -> Extent {
     }
 }
 
-/// The messages of a request that is there as a whole: their tags and bodies.
+/// The tags and bodies of the messages of a complete request.
 pub(crate) fn messages_of(mut request: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let (tag, length) = header(request).ok().flatten()?;
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(bytes: Vec<u8>, max in 0_usize..100) {
+        fn arbitrary_input_does_not_panic(bytes: Vec<u8>, max in 0_usize..100) {
             let _ = extent(&bytes, max);
             let _ = messages_of(&bytes).count();
         }

@@ -10,7 +10,7 @@ use tokio_rustls::TlsStream;
 
 use super::event_loop::{Tcp, Unix};
 
-/// At most this much of what a client still sends is read and thrown away while we part.
+/// At most this much remaining client input is read and discarded while closing.
 const DISCARD_BYTES_MAX: usize = 64 * 1024;
 
 /// One connection.
@@ -22,30 +22,29 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
-    /// Whether there may be something to read: the quick answer to most questions. If not, `cx`'s task is called when
-    /// there is.
+    /// Whether data may be available; a cheap check for the common case. If not, the task of `cx` is woken when it is.
     pub(crate) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
         match self {
             Self::Tcp(stream) => stream.poll_readable(cx),
             Self::Unix(stream) => stream.poll_readable(cx),
-            // Something may have come with what was read last.
+            // More data may have arrived with the last read.
             Self::Tls(_) => Poll::Ready(()),
         }
     }
 
-    /// Nothing more is sent once this is dropped. Else the kernel goes on trying, and a server that was cut off runs a
-    /// statement minutes after its client has given it up.
+    /// Discards unsent data when the socket is dropped. Otherwise the kernel keeps retransmitting, and a partitioned
+    /// server could run a statement minutes after its client has abandoned it.
     pub(crate) fn discard_unsent(&self) {
         let stream = match self {
             Self::Tcp(stream) => stream,
             Self::Tls(stream) => stream.get_ref().0,
             Self::Unix(_) => return,
         };
-        // It fails only on one that is closed already.
+        // This fails only for a socket that is already closed.
         let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
     }
 
-    /// From now on it behaves as one that has broken.
+    /// Makes the socket behave as a broken connection from now on.
     pub(crate) fn cut(&self) {
         let socket = match self {
             Self::Tcp(stream) => socket2::SockRef::from(stream),
@@ -55,7 +54,7 @@ impl Socket {
         let _ = socket.shutdown(std::net::Shutdown::Both);
     }
 
-    /// Reads what is there into `buffer`: how many bytes, zero at the end of the stream.
+    /// Reads available data into `buffer`, and returns its length; zero at EOF.
     pub(crate) fn poll_take(
         &mut self,
         cx: &mut Context<'_>,
@@ -72,7 +71,7 @@ impl Socket {
         }
     }
 
-    /// Sends `bytes`; what the peer does not take now is put into `unsent`, which must be empty.
+    /// Sends `bytes`, and puts the part that the socket does not accept into `unsent`, which must be empty.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
@@ -93,7 +92,7 @@ impl Socket {
         self.flush_now(cx)
     }
 
-    /// Sends what could not be sent before; `Ready` when all of it has gone.
+    /// Sends the buffered data; `Ready` when all of it has been sent.
     pub(crate) fn poll_unsent(
         &mut self,
         cx: &mut Context<'_>,
@@ -111,7 +110,7 @@ impl Socket {
                 }
             }
         }
-        // Given back, not kept: an idle connection holds no buffer.
+        // The buffer is freed, so that an idle connection holds no memory for it.
         *unsent = Vec::new();
         match self {
             Self::Tcp(_) | Self::Unix(_) => Poll::Ready(Ok(())),
@@ -130,7 +129,7 @@ impl Socket {
         }
     }
 
-    /// Whether TLS has taken bytes that the peer has not: [`poll_unsent`](Self::poll_unsent) sends them.
+    /// Whether TLS has buffered bytes that the socket has not accepted. [`poll_unsent`](Self::poll_unsent) sends them.
     pub(crate) fn holds_back(&self) -> bool {
         match self {
             Self::Tcp(_) | Self::Unix(_) => false,
@@ -144,14 +143,14 @@ impl Socket {
         self.flush().await
     }
 
-    /// Whether anything has come, the end of the stream included, since all was read; what has come may be lost. No
-    /// system call when nothing has.
+    /// Whether data or EOF has arrived since the socket was drained; that data may be lost. Needs no system call if
+    /// nothing has arrived.
     pub(crate) fn has_news(&mut self) -> bool {
         match self {
             Self::Tcp(stream) => stream.has_news(),
             Self::Unix(stream) => stream.has_news(),
             Self::Tls(stream) => {
-                // Nobody need be woken: whoever uses the connection next asks again.
+                // No wakeup is needed, because the next user of the connection polls again.
                 let mut cx = Context::from_waker(Waker::noop());
                 let mut byte = [0];
                 Pin::new(stream.as_mut())
@@ -163,10 +162,10 @@ impl Socket {
 
     /// Sends a last message, closes our side, and waits (at most `patience`) for the peer to close its own.
     ///
-    /// A socket that is closed with bytes unread resets the connection, and the peer may then never see what was sent
-    /// last: so what it still sends is read and thrown away.
+    /// Closing a socket with unread data resets the connection, and the peer may then miss the last message. Remaining
+    /// input is therefore read and discarded.
     pub(crate) async fn part(mut self, last: &[u8], patience: Duration) {
-        // Boxed, so that what waits for it long before has no room for it.
+        // Boxed, so that it does not enlarge the long-lived futures that await it.
         let parted = Box::pin(tokio::time::timeout(patience, async {
             self.write_all(last).await?;
             self.shutdown().await?;
@@ -180,7 +179,7 @@ impl Socket {
             }
             io::Result::Ok(())
         }));
-        // The client may be gone or deaf: either way this was the last that is done for it.
+        // The client may be disconnected or unresponsive; either way, nothing more is done for it.
         let _ = parted.await;
     }
 }

@@ -1,10 +1,10 @@
 //! Forwards bytes with some ranges replaced. The output is a slice of the input if nothing is replaced, and a copy
 //! otherwise.
 
-/// The bytes that go on, in the making.
+/// The output under construction.
 pub(crate) struct Splice<'a> {
     input: &'a [u8],
-    /// What of the input is not in `output` yet begins here.
+    /// The start of the input that is not in `output` yet.
     from: usize,
     output: &'a mut Vec<u8>,
 }
@@ -15,24 +15,24 @@ impl<'a> Splice<'a> {
         Self { input, from: 0, output }
     }
 
-    /// Lets the input up to `at` go on, and drops what is between there and `until`.
+    /// Forwards the input up to `at`, and drops the bytes from there to `until`.
     pub(crate) fn drop(&mut self, at: usize, until: usize) {
         self.output.extend_from_slice(&self.input[self.from..at]);
         self.from = until;
     }
 
-    /// What was put in place of what was dropped last goes here.
+    /// The buffer for the replacement of the last dropped range.
     pub(crate) fn output(&mut self) -> &mut Vec<u8> {
         self.output
     }
 
-    /// Lets the input up to `at` go on, so that what is put out next follows it.
+    /// Forwards the input up to `at`, so that the next output follows it.
     pub(crate) fn output_at(&mut self, at: usize) -> &mut Vec<u8> {
         self.drop(at, at);
         self.output
     }
 
-    /// All that goes on of the input up to `end`.
+    /// The complete output for the input up to `end`.
     pub(crate) fn finish(self, end: usize) -> &'a [u8] {
         if self.from == 0 && self.output.is_empty() {
             return &self.input[..end];
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_dropped_and_put_in() {
+    fn ranges_are_removed_and_bytes_are_inserted() {
         let mut output = Vec::new();
         let mut splice = Splice::new(b"abcdef", &mut output);
         splice.drop(0, 1);

@@ -31,7 +31,7 @@ const EXAMPLES_MAX: usize = 5;
 /// The number of objects whose definitions are fetched.
 const DEFINITIONS_MAX: usize = 100;
 
-/// Who has started a comparison.
+/// The initiator of a comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The agent, which needs only the names of the differing objects.

@@ -125,7 +125,7 @@ impl Drain<'_> {
         }
     }
 
-    /// `CREATE UNIQUE INDEX CONCURRENTLY` commits the transaction that made the request, and goes on.
+    /// `CREATE UNIQUE INDEX CONCURRENTLY` commits the transaction that made the request, and continues.
     async fn outlast_concurrent_build(&self, pid: u32) -> Result<()> {
         let client = self.agent.replication.shared_sql().await?;
         let (sql, mut start) = (include_str!("sql/statement_start.sql"), None::<String>);

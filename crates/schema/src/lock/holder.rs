@@ -127,7 +127,7 @@ async fn take_over(agent: &Agent, epoch: Epoch) {
             sleep(PAUSE).await;
             continue;
         };
-        // While the node catches up, a waiter that blocks an apply worker fails, so this must not be reported in vain.
+        // While the node catches up, a waiter that blocks an apply worker fails, so avoid a needless report.
         let lagging = agent.lagging_workers(&target);
         if lagging.is_empty() {
             return set_progress(agent, Progress::Waiting, lagging);

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn checksums_ignore_how_a_file_was_saved() {
+    fn checksums_ignore_the_bom_and_line_endings() {
         let plain = parse("select\n1;\nselect 2;\n").unwrap();
         assert_eq!(parse("\u{feff}select\r\n1;\r\nselect 2;").unwrap().checksum, plain.checksum);
         let edited = parse("-- fixed\nselect\r\n1;\nselect 3;").unwrap();

@@ -9,7 +9,7 @@ grant select on synapsedb.distributed_tables to public;
 -- The users' routines. Code in a language other than SQL and PL/pgSQL can only be searched for SQL text.
 call synapsedb.ensure_view('synapsedb.user_routine', $query$
     select p.oid::regprocedure as routine, p.proname, p.prokind, l.lanname,
-        coalesce(pg_catalog.pg_get_function_sqlbody(p.oid), p.prosrc) as code
+        synapsedb.routine_source(p.oid, p.prosrc) as code
     from pg_catalog.pg_proc p join pg_catalog.pg_language l on l.oid = p.prolang
     join pg_catalog.pg_namespace n on n.oid = p.pronamespace
     where p.oid >= 16384 and n.nspname not in ('synapsedb', 'pg_synapsedb') and (l.lanname not in ('c', 'internal') or p.prorettype = 2279)

@@ -134,7 +134,7 @@ begin
         -- The agent checks the sequences after a transaction has taken an ID.
         perform pg_current_xact_id();
         raise exception 'the value % of sequence % might already exist in table %', value, sequence::regclass, target
-            using errcode = 'serialization_failure',
+            using errcode = 'serialization_failure', column = 'sequence',
             detail = 'The table is partially stored. The sequence was set back, has left the range of this node, '
                 'or returned the value too long ago.',
             hint = 'Retry the transaction. The agent moves the sequence to unused values.';

@@ -7,6 +7,7 @@ use synapsedb_cluster::postgres::Script;
 pub const PLACEMENT: Script = ("the placement of shards", include_str!("placement.sql"));
 pub const SHARD_READS: Script = ("the reads of remote shards", include_str!("shard_reads.sql"));
 pub const SHARD_WRITES: Script = ("the writes to remote shards", include_str!("shard_writes.sql"));
+pub const FIRST_ROWS: Script = ("the borrowing of first rows", include_str!("first_rows.sql"));
 pub const SHARD_ARCHIVE: Script =
     ("the archiving of remote shards", include_str!("shard_archive.sql"));
 pub const SHARD_POLICIES: Script =
@@ -33,7 +34,12 @@ pub const DDL_TRIALS: Script = ("the trial runs of DDL", include_str!("ddl_trial
 pub const TABLE_RULES: Script =
     ("the validation of partially stored tables", include_str!("table_rules.sql"));
 pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));
-pub const ROW_LOCKS: Script = ("the row locks across shard owners", include_str!("row_locks.sql"));
+pub const LOCK_REQUESTS: Script = ("the requests for row locks", include_str!("lock_requests.sql"));
+pub const ROW_LOCKS: Script = ("the search for row locks", include_str!("row_locks.sql"));
+pub const LOCK_SESSIONS: Script =
+    ("the row locks of other nodes", include_str!("lock_sessions.sql"));
+pub const LOCK_WRITES: Script =
+    ("the row locks of earlier releases", include_str!("lock_writes.sql"));
 pub const READ_LEASES: Script =
     ("the read leases of shard owners", include_str!("read_leases.sql"));
 pub const SUSPEND_TRIGGERS: Script =

@@ -63,7 +63,7 @@ $text$;
 
 -- SQL for a row with this alias: its shard, its primary key, and that key as the text of an array. `parsed` is the key in the text `k`.
 create or replace function synapsedb.row_sql(target regclass, alias text, out shard text, out key text, out key_text text, out parsed text)
-language plpgsql stable set search_path = pg_catalog, pg_temp as $sql$
+language plpgsql stable set search_path = pg_catalog, pg_temp set quote_all_identifiers = on as $sql$
 begin
     select format('synapsedb.shard_of(%s.%I)', alias, a.attname) into shard
     from synapsedb.distribution d join pg_attribute a on (a.attrelid, a.attnum) = (d.relation, d.key) where d.relation = target;

@@ -78,6 +78,35 @@ begin
 end
 $serial$;
 
+-- SQL for a row trigger on one side of a foreign key: the old and the new values of its columns, expressions for the conditions that
+-- select the rows `t` on the other side, and the shards of these rows if they are known.
+create or replace function synapsedb.foreign_key_code(k pg_catalog.pg_constraint, is_child boolean,
+    out before text, out after text, out conditions text, out shards text) language plpgsql stable
+set search_path = pg_catalog, pg_temp set quote_all_identifiers = on as $code$
+declare
+    own_table constant oid := case when is_child then k.conrelid else k.confrelid end;
+    other_table constant oid := case when is_child then k.confrelid else k.conrelid end;
+    other_key constant smallint := (select key from synapsedb.distribution where relation = other_table);
+begin
+    select string_agg(format('old.%I', own.attname), ', '), string_agg(format('new.%I', own.attname), ', '),
+        -- The names of other operators, types and collations can change without DDL on the tables, so they are found at run time.
+        string_agg(case when greatest(own.atttypid, other.atttypid, own.attcollation, other.attcollation) < 16384
+                -- The PERIOD of a temporal key overlaps instead.
+                and k.conpfeqop[place] in (select oid from pg_operator where oprname = '=')
+            then format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value)
+            else format(case when is_child then 'synapsedb.foreign_key_equality(%s, %s, %L, synapsedb.literal(%s), false)'
+                else 'synapsedb.foreign_key_equality(%s, %s, synapsedb.literal(%4$s), %3$L, true)' end,
+                k.oid, place, format('t.%I', other.attname), value) end, ', '),
+        min(format('1::bigint << synapsedb.shard_of(%s)', value))
+            filter (where other.attnum = other_key and synapsedb.key_type(own.atttypid) = synapsedb.key_type(other.atttypid))
+    into before, after, conditions, shards
+    from unnest(k.conkey, k.confkey) with ordinality u (child, parent, place)
+    join pg_attribute own on (own.attrelid, own.attnum) = (own_table, case when is_child then child else parent end)
+    join pg_attribute other on (other.attrelid, other.attnum) = (other_table, case when is_child then parent else child end),
+        format('%s.%I', case when is_child then 'new' else 'old' end, own.attname) value;
+end
+$code$;
+
 -- The statements that borrow the rows on which foreign keys make a written row depend: its parents, or else its children.
 -- PostgreSQL checks the parent of an updated row even if the key is unchanged, because this transaction has inserted the row.
 -- `is_remote` selects the parents of remote_parents.sql.
@@ -91,22 +120,7 @@ begin
         c.before, c.after, case when is_child then c.after else c.before end, case when is_remote then 'borrow_parent' else 'borrow_related' end,
         d.relation::oid, coalesce(c.shards, '-1'), c.conditions, case when is_remote then ', tg_relid' end), E'\n' order by k.oid)
     from pg_constraint k join synapsedb.distribution d on d.relation = case when is_child then k.confrelid else k.conrelid end
-    join synapsedb.placement using (relation), lateral (
-        select string_agg(format('old.%I', own.attname), ', ') as before, string_agg(format('new.%I', own.attname), ', ') as after,
-            -- The names of other operators, types and collations can change without DDL on the tables, so they are found at run time.
-            string_agg(case when greatest(own.atttypid, other.atttypid, own.attcollation, other.attcollation) < 16384
-                    -- The PERIOD of a temporal key overlaps instead.
-                    and k.conpfeqop[place] in (select oid from pg_operator where oprname = '=')
-                then format('%L || synapsedb.literal(%s)', format('t.%I = ', other.attname), value)
-                else format(case when is_child then 'synapsedb.foreign_key_equality(%s, %s, %L, synapsedb.literal(%s), false)'
-                    else 'synapsedb.foreign_key_equality(%s, %s, synapsedb.literal(%4$s), %3$L, true)' end,
-                    k.oid, place, format('t.%I', other.attname), value) end, ', ') as conditions,
-            min(format('1::bigint << synapsedb.shard_of(%s)', value))
-                filter (where other.attnum = d.key and synapsedb.key_type(own.atttypid) = synapsedb.key_type(other.atttypid)) as shards
-        from unnest(k.conkey, k.confkey) with ordinality u (child, parent, place)
-        join pg_attribute own on (own.attrelid, own.attnum) = (target, case when is_child then child else parent end)
-        join pg_attribute other on (other.attrelid, other.attnum) = (d.relation, case when is_child then parent else child end),
-            format('%s.%I', case when is_child then 'new' else 'old' end, own.attname) value) c
+    join synapsedb.placement using (relation), synapsedb.foreign_key_code(k, is_child) c
     where k.contype = 'f' and synapsedb.is_enforced(k) and target = case when is_child then k.conrelid else k.confrelid end
         and is_remote = (is_child and synapsedb.lacks_parents(k));
 end
@@ -117,7 +131,7 @@ create or replace function synapsedb.row_trigger_function(target regclass, code 
 set search_path = pg_catalog, pg_temp as $function$
 begin
     return synapsedb.shard_trigger_function(format('%s -- types %s', code, array(select atttypid from pg_attribute
-        where attrelid = target and attnum > 0 and strpos(code, '.' || quote_ident(attname)) > 0 order by attnum)));
+        where attrelid = target and attnum > 0 and strpos(replace(code, '"', ''), '.' || replace(attname, '"', '')) > 0 order by attnum)));
 end
 $function$;
 

@@ -101,7 +101,7 @@ begin
     end if;
     if timing = 'AFTER' then
         insert into synapsedb.referenced_row (relation, condition) values (target, borrow_parent.condition) on conflict do nothing;
-        perform synapsedb.require_votes(null, synapsedb.vote(65));
+        perform synapsedb.require_votes(null, synapsedb.vote(65)), synapsedb.request_parent_lock(target, condition);
     end if;
 end
 $borrow$;

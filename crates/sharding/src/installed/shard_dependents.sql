@@ -30,10 +30,6 @@ begin
 end
 $local$;
 
--- A regular expression for an identifier in SQL text.
-create or replace function synapsedb.name_pattern(name text) returns text language sql immutable
-    return e'(?<!\\w)' || pg_catalog.regexp_replace(pg_catalog.replace(name, '"', '""'), e'(\\W)', e'\\\\\\1', 'g') || e'(?!\\w)';
-
 -- For routers of release 0.3.0: refuses a statement of PREPARE that names one of these objects.
 create or replace function synapsedb.check_prepared(prepared text, objects text[]) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $check$

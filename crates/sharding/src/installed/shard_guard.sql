@@ -121,7 +121,7 @@ begin
     if synapsedb.current_permit() is null or synapsedb.current_permit() ->> 'depth' = 'any' or first ~ '^(unnamed )?portal ' then
         return;
     elsif not starts_with(first, 'SQL statement "') then
-        select concat_ws(' ', callers, string_agg(concat(prosrc, pg_get_function_sqlbody(oid)), ' ')) into code from pg_proc
+        select concat_ws(' ', callers, string_agg(synapsedb.routine_source(oid, prosrc), ' ')) into code from pg_proc
         where oid >= 16384 and pronamespace <> 'synapsedb'::regnamespace
             and case when strpos(first, proname) > 0 then first ~ synapsedb.name_pattern(proname) end;
         -- The statement of a cursor can come from elsewhere.

@@ -42,7 +42,7 @@ begin
         'is_opaque', c.relkind = 'v' and (query is null or c.relhastriggers)
             or c.relhasrules and exists (select from pg_rewrite where ev_class = c.oid and ev_type <> '1')
             or row_security_active(c.oid)
-                and exists (select from pg_policy where polrelid = c.oid and concat(polqual, polwithcheck) ~ ':rtekind [03]'));
+                and exists (select from pg_policy where polrelid = c.oid and synapsedb.tree_has_row_source(concat(polqual, polwithcheck))));
 end
 $relation$;
 

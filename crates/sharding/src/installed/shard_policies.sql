@@ -1,12 +1,5 @@
 -- Other nodes evaluate row-level security policies in a session of their agent, where they must have the same result.
 
--- The identifiers in SQL text, and the words of its strings and comments.
-create or replace function synapsedb.words_of(code text) returns setof name language sql immutable
-set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $words$
-    select lower(m[1] collate "C")::name from regexp_matches(code collate "default", '[\w$]+', 'g') m
-    union select replace(m[1], '""', '"')::name from regexp_matches(code, '"((?:[^"]|"")+)"', 'g') m
-$words$;
-
 -- The names of the settings that the policies of these tables read. Fails if they depend on anything else in the session.
 create or replace function synapsedb.policy_settings(tables regclass[]) returns text[] language plpgsql stable
 set search_path = pg_catalog, pg_temp set standard_conforming_strings = on set jit = off as $settings$
@@ -19,7 +12,7 @@ begin
     with recursive reached (source) as (
         select pg_get_expr(polqual, polrelid) from pg_policy where polrelid = any (tables)
         union select next from reached, synapsedb.words_of(source) word, lateral (
-            select concat_ws(' ', pg_get_function_sqlbody(oid), prosrc, pg_get_expr(proargdefaults, 0)) collate "default"
+            select concat_ws(' ', synapsedb.routine_source(oid, prosrc), pg_get_expr(proargdefaults, 0)) collate "default"
                 from pg_proc where proname = word and oid >= 16384
             union all select coalesce(pg_get_viewdef(c.oid), pg_get_expr(polqual, polrelid))
                 from pg_class c left join pg_policy on polrelid = c.oid where relname = word) n (next)

@@ -48,7 +48,8 @@ begin
     select case when s.seqrelid is null then 'unique' else 'serial' end, c.relname,
         case when i.indexprs is null and i.indpred is null then array(select unnest((i.indkey::smallint[])[0:i.indnkeyatts - 1]))
             else array(select a.attnum from pg_attribute a where a.attrelid = relation and a.attnum > 0 and (a.attnum = any (i.indkey)
-                or concat(i.indexprs, i.indpred) ~ format(':varattno (0|%s) ', a.attnum))) end,
+                or synapsedb.tree_uses_column(concat(i.indexprs, i.indpred), 0)
+                or synapsedb.tree_uses_column(concat(i.indexprs, i.indpred), a.attnum))) end,
         s.seqrelid
     from pg_index i join pg_class c on c.oid = i.indexrelid
     left join pg_constraint x on x.conindid = i.indexrelid and x.conrelid = relation and x.conexclop is not null
@@ -78,9 +79,9 @@ begin
 end
 $constraints$;
 
--- The statements of a table's row trigger; null if it needs none. They use no operator that a user can define.
+-- The statements of a table's row trigger that require votes; null if it needs none. They use no operator that a user can define.
 create or replace function synapsedb.shard_trigger_code(relation oid) returns text language plpgsql stable
-set search_path = pg_catalog, pg_temp as $code$
+set search_path = pg_catalog, pg_temp set quote_all_identifiers = on as $code$
 #variable_conflict use_variable
 declare
     every_writer constant text := 'synapsedb.require_all_owners(tg_relid), synapsedb.require_primary(tg_relid)';
@@ -184,11 +185,49 @@ begin
 end
 $function$;
 
--- The tables, their partitions, and the tables that foreign keys connect with them.
+-- Creates, replaces or removes the row trigger of a table.
+create or replace function synapsedb.put_row_trigger(relation oid, is_wanted boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $put$
+declare
+    -- AFTER UPDATE OR DELETE FOR EACH ROW, and the bit for INSERT.
+    after_change constant integer := 25;
+    on_insert constant integer := 4;
+    code text;
+begin
+    if not is_wanted then
+        perform synapsedb.put_internal_trigger(relation, 'synapsedb_shard_row', null, after_change);
+        return;
+    end if;
+    code := concat_ws(E'\n', synapsedb.shard_trigger_code(relation), synapsedb.parent_lock_code(relation));
+    perform synapsedb.put_internal_trigger(relation, 'synapsedb_shard_row',
+        synapsedb.shard_trigger_function(code || E'\n' || synapsedb.write_lock_code(relation, 'write')),
+        after_change + on_insert * (code <> '')::integer);
+end
+$put$;
+
+-- Creates, replaces or removes the trigger that requests the locks on rows which a user's BEFORE trigger can skip.
+create or replace function synapsedb.put_lock_trigger(relation oid, is_wanted boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $put$
+declare
+    -- BEFORE UPDATE OR DELETE FOR EACH ROW.
+    before_change constant integer := 27;
+    function regproc;
+begin
+    if is_wanted and exists (select from pg_trigger where tgrelid = relation and not tgisinternal and tgtype & 3 = 3 and tgtype & 24 <> 0) then
+        function := synapsedb.shard_trigger_function(synapsedb.write_lock_code(relation, 'trigger_lock')
+            || E'\nif tg_op = ''DELETE'' then return old; else return new; end if;');
+    end if;
+    perform synapsedb.put_internal_trigger(relation, '!synapsedb_row_lock', function, before_change);
+end
+$put$;
+
+-- The tables and those that foreign keys connect with them, all with their partitions and children.
 create or replace function synapsedb.with_neighbors(tables oid[]) returns oid[] language sql stable
 set search_path = pg_catalog, pg_temp as $neighbors$
-    with family (oid) as (select unnest(tables) union select relid from unnest(tables) t, pg_partition_tree(t))
-    select array(select oid from family union select tgconstrrelid from family f join pg_trigger on tgrelid = f.oid and tgconstrrelid <> 0)
+    with recursive family (oid) as (select unnest(tables) union select inhrelid from family join pg_inherits on inhparent = family.oid),
+        neighbor (oid) as (select tgconstrrelid from family f join pg_trigger on tgrelid = f.oid and tgconstrrelid <> 0
+            union select inhrelid from neighbor join pg_inherits on inhparent = neighbor.oid)
+    select array(table family union table neighbor)
 $neighbors$;
 
 -- Updates the triggers of these tables, or of all. Raises an error if a table can no longer be distributed.
@@ -236,9 +275,9 @@ begin
         where c.relkind in ('r', 'p') and c.relpersistence <> 't' and c.relnamespace <> 'synapsedb'::regnamespace
         order by c.oid
     loop
-        -- The types are AFTER INSERT OR UPDATE OR DELETE FOR EACH ROW, BEFORE each of the four commands, and BEFORE TRUNCATE.
-        perform synapsedb.put_internal_trigger(t.oid, 'synapsedb_shard_row', case when t.is_checked and t.relkind = 'r'
-            then synapsedb.shard_trigger_function(synapsedb.shard_trigger_code(t.oid)) end, 29);
+        perform synapsedb.put_row_trigger(t.oid, t.is_checked and t.relkind = 'r'),
+            synapsedb.put_lock_trigger(t.oid, t.is_checked and t.relkind = 'r');
+        -- The types are BEFORE each of the four commands, and BEFORE TRUNCATE.
         perform synapsedb.put_internal_trigger(t.oid, 'synapsedb_shard_statement',
             case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
                 when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
@@ -269,10 +308,16 @@ begin
         if exists (select from pg_event_trigger_dropped_objects()
             where not is_temporary and classid in ('pg_class'::regclass, 'pg_constraint'::regclass))
         then
-            tables := array(select tgrelid from pg_trigger where tgname = 'synapsedb_shard_row' union select relation from synapsedb.distribution);
+            -- The trigger of a table without votes and parents must change only if a column is dropped.
+            tables := array(select tgrelid from pg_trigger where tgname = 'synapsedb_shard_row' and tgtype & 4 <> 0
+                union select relation from synapsedb.distribution
+                union select objid from pg_event_trigger_dropped_objects() where classid = 'pg_class'::regclass and objsubid > 0);
         end if;
     elsif tg_tag in ('ALTER TYPE', 'ALTER DOMAIN') then
-        tables := array(select relation from synapsedb.placement);
+        tables := array(select relation from synapsedb.placement union select oid from pg_class where reloftype <> 0);
+    elsif tg_tag = 'CREATE TRIGGER' then
+        perform synapsedb.put_lock_trigger(tgrelid, true) from pg_trigger where tgname = 'synapsedb_shard_row' and tgrelid = any (
+            synapsedb.with_neighbors(array(select g.tgrelid from pg_event_trigger_ddl_commands() join pg_trigger g on g.oid = objid)));
     elsif tg_tag = 'ALTER SEQUENCE' then
         tables := array(select relation from synapsedb.distribution);
     elsif tg_tag ~ 'TABLE|INTO|SCHEMA|INDEX' then
@@ -302,8 +347,9 @@ $after$;
 drop function if exists synapsedb.refuse_unnamed_calls();
 
 revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(),
-    synapsedb.note_unchecked_write(), synapsedb.put_lease_trigger(oid, boolean),
-    synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[]) from public;
+    synapsedb.note_unchecked_write(), synapsedb.put_lease_trigger(oid, boolean), synapsedb.put_row_trigger(oid, boolean),
+    synapsedb.put_lock_trigger(oid, boolean), synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[])
+    from public;
 
 do $triggers$
 begin

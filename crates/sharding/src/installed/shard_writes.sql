@@ -14,6 +14,8 @@ create unlogged table if not exists synapsedb.borrowed_row (
     pending bigint,
     primary key (xid, relation, key)
 );
+-- The row_digest() of a borrowed row.
+call synapsedb.ensure_column('synapsedb.borrowed_row', 'digest', 'bigint');
 do $index$
 begin
     if pg_catalog.to_regclass('synapsedb.borrowed_row_pending') is null then
@@ -168,8 +170,8 @@ begin
 end
 $truncate$;
 
--- On a replica, returns the rows to borrow, each as the text of an array of its key, its shard and the row. The caller's `condition`
--- runs with the caller's privileges, and `related` with those of the owner.
+-- On a replica, returns the rows to borrow, each as the text of an array of its key, its shard, the row and its digest. The caller's
+-- `condition` runs with the caller's privileges, and `related` with those of the owner.
 create or replace function synapsedb.lend_rows(target regclass, shards bigint, branch jsonb) returns setof text language plpgsql
 set search_path = pg_catalog, pg_temp as $lend$
 declare
@@ -190,13 +192,14 @@ begin
         end;
     end if;
     return query select * from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
-        format('select array[%s, %s::text, row(t.*)::text]::text from %s t where %s and %s',
-            s.key_text, s.shard, target, synapsedb.in_shards(s.shard, shards), condition), 'value text') as r (value text);
+        format('select array[%s, %s::text, row(t.*)::text, %s::text]::text from %s t where %s and %s', s.key_text, s.shard,
+            (synapsedb.lock_sql(target, 't')).digest, target, synapsedb.in_shards(s.shard, shards), condition), 'value text') as r (value text);
 end
 $lend$;
 
 -- Inserts borrowed rows. A row of a moving shard can be here already; it is current, and is locked so that it stays.
-create or replace function synapsedb.insert_borrowed(target regclass, keys text[], shards integer[], rows text[]) returns void
+drop function if exists synapsedb.insert_borrowed(regclass, text[], integer[], text[]);
+create or replace function synapsedb.insert_borrowed(target regclass, keys text[], shards integer[], rows text[], digests bigint[]) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $insert$
 declare
     present text[];
@@ -211,8 +214,8 @@ begin
             format('select k.k from unnest(%L::text[]) k (k) join %s t on %s for key share of t', keys, target, synapsedb.has_key(target)),
             'k text') as r (k text));
     end if;
-    with missing as (select * from unnest(keys, shards, rows) u (key, shard, value) where key not in (select unnest(present))),
-        tracked as (insert into synapsedb.borrowed_row (relation, key, shard) select target, key, shard from missing)
+    with missing as (select * from unnest(keys, shards, rows, digests) u (key, shard, value, digest) where key not in (select unnest(present))),
+        tracked as (insert into synapsedb.borrowed_row (relation, key, shard, digest) select target, key, shard, digest from missing)
     select array_agg(value) into rows from missing;
     perform synapsedb.write_locally(target, format('insert into %s (%s) overriding system value select %2$s from unnest(%3$L::%1$s[])',
         target, string_agg(quote_ident(attname), ', '), rows))
@@ -274,13 +277,15 @@ begin
     end if;
     perform synapsedb.note_shard_write(target, 0, false);
     branch := synapsedb.branch_context(caller, array[target], path, selection ->> 'condition' <> 'true') || selection;
+    perform set_config('synapsedb.has_borrowed', 'on', true) where selection ? 'condition';
     -- The keys are collected only if an earlier statement has left copies.
     select '{}' into lent from synapsedb.borrowed_row
     where selection ? 'condition' and (xid, relation) = (pg_current_xact_id(), target) and shards >> shard & 1 = 1 and not is_written limit 1;
     perform from synapsedb.call_agent(ticket, 'borrower', shards, branch || jsonb_build_object('has_written',
         exists (select from synapsedb.borrowed_row where (xid, relation) = (pg_current_xact_id(), target) and is_written)));
     for batch in
-        select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows, is_written
+        select array_agg(r[1]) as keys, array_agg(r[2]::integer) as shards, array_agg(r[3]) as rows, array_agg(r[4]::bigint) as digests,
+            is_written
         from (select b::text[] as r, sum(octet_length(b)) over (rows unbounded preceding) as bytes
             from synapsedb.call_agent(ticket, 'borrower', 0, null) b) lent
         left join lateral (select is_written from synapsedb.borrowed_row
@@ -288,7 +293,7 @@ begin
         group by bytes / 1000000, is_written
     loop
         if batch.is_written is null then
-            perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows);
+            perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows, batch.digests);
         elsif not batch.is_written and selection ? 'condition' then
             perform synapsedb.require_current_copies(target, batch.keys, batch.rows);
         end if;
@@ -376,65 +381,6 @@ begin
 end
 $conflicts$;
 
--- What borrow_first() needs of tables that its caller cannot read.
-drop function if exists synapsedb.candidate_sql(regclass);
-create function synapsedb.candidate_sql(target regclass, out name text, out shard text, out key_text text, out stored bigint,
-    out has_copies boolean)
-language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $sql$
-begin
-    select target::text, s.shard, s.key_text, synapsedb.complete_shards(target) into name, shard, key_text, stored
-    from synapsedb.row_sql(target, 't') s;
-    has_copies := exists (select from synapsedb.borrowed_row b
-        where (xid, relation) = (pg_current_xact_id_if_assigned(), target) and b.shard is not null and not is_written);
-end
-$sql$;
-
--- Like borrow(), for a query with the ORDER BY clause `sorting`, LIMIT `wanted` and the clause `locking`. It locks the rows as the query
--- will, because only that shows which of them count.
-create or replace function synapsedb.borrow_first(target regclass, shards bigint, condition text, sorting text, wanted bigint, locking text)
-returns void language plpgsql strict set array_nulls = on as $first$
-declare
-    -- A second borrower of a row would wait for the first. Advisory locks prevent that, but need shared memory.
-    skips constant boolean := locking like '%update skip locked' and wanted <= 1000;
-    s constant record := synapsedb.candidate_sql(target);
-    name constant text := s.name;
-    candidate record;
-    seen text[] := '{}';
-    chosen text[];
-    missing bigint;
-    listed bigint;
-    taken bigint;
-begin
-    if s.has_copies then
-        -- The query also sees the copies of earlier statements. Borrowing them again fails if they are out of date.
-        execute format('with synapsedb_1 as not materialized (select %s as key from %s t where %s and 1::bigint << %s & ~$1 <> 0) '
-            'select array_agg(key) from synapsedb_1', s.key_text, name, condition, s.shard) into chosen using s.stored;
-        perform synapsedb.borrow(target, shards, synapsedb.has_keys(target, chosen) || ' and ' || condition, current_setting('search_path'))
-        where chosen is not null;
-    end if;
-    while wanted > 0 loop
-        select '{}', 0, wanted + cardinality(seen) * 2 + skips::integer * 4 into chosen, missing, listed;
-        for candidate in execute format('select %s as key, 1::bigint << %s & ~$5 as missing '
-                'from synapsedb.scan_shards(null::%s, $1, $2, $3) t where %1$s not in (select unnest($4)) %4$s limit %5$s',
-                s.key_text, s.shard, name, sorting, listed - cardinality(seen))
-            using current_setting('synapsedb.ticket')::uuid, shards, concat_ws(' ', condition, sorting, 'limit', listed), seen, s.stored
-        loop
-            seen := seen || candidate.key::text;
-            continue when case when skips and candidate.missing <> 0
-                then not pg_try_advisory_xact_lock(1398361606, hashtext(name || candidate.key)) end;
-            chosen := chosen || candidate.key::text;
-            missing := missing | candidate.missing;
-            exit when cardinality(chosen) = wanted;
-        end loop;
-        exit when not found;
-        perform synapsedb.borrow(target, missing, synapsedb.has_keys(target, chosen) || ' and ' || condition, current_setting('search_path'));
-        execute format('with synapsedb_1 as not materialized (select from %s t where %s and %s %s %s) select count(*) from synapsedb_1',
-            name, synapsedb.has_keys(target, chosen), condition, sorting, locking) into taken;
-        wanted := wanted - taken;
-    end loop;
-end
-$first$;
-
 -- Borrows the rows that a foreign key connects with a written row, once per transaction. BEFORE triggers only collect the
 -- conditions, so that a statement needs few requests.
 create or replace function synapsedb.borrow_related(target oid, shards bigint, condition text, timing text) returns void language plpgsql
@@ -494,6 +440,35 @@ begin
     end loop;
 end
 $return$;
+
+-- Called by a router before a write. Deletes the copies that earlier statements have neither changed nor locked, because their owners
+-- do not protect them. A cursor, or a foreign key that has fetched rows of the table, may still need them.
+create or replace function synapsedb.return_unused_copies() returns void language plpgsql security definer
+set search_path = pg_catalog, pg_temp set synapsedb.permit = '{"depth": "any"}' as $unused$
+declare
+    target regclass;
+    keys text[];
+begin
+    if current_setting('synapsedb.has_borrowed', true) is distinct from 'on'
+        or exists (select from pg_cursors where name <> '' and strpos(statement, 'return_unused_copies') = 0)
+    then
+        return;
+    end if;
+    perform set_config('synapsedb.has_borrowed', '', true);
+    for target, keys in
+        select relation, array_agg(key) filter (where shard is not null) from synapsedb.borrowed_row
+        where xid = pg_current_xact_id() and not is_written and (shard is not null or not starts_with(key, 'upserted'))
+        group by relation having every(shard is not null)
+    loop
+        keys := array(select k from synapsedb.call_as(synapsedb.role_for(array[target], true), synapsedb.table_search_path(target),
+            format('select k.k from unnest(%L::text[]) k (k) where (select t.xmax = ''0'' from only %s t where %s)',
+                keys, target, synapsedb.has_key(target)), 'k text') as r (k text));
+        continue when keys = '{}';
+        perform synapsedb.write_locally(target, format('delete from only %s where %s', target, synapsedb.has_keys(target, keys)));
+        delete from synapsedb.borrowed_row where (xid, relation) = (pg_current_xact_id(), target) and key = any (keys);
+    end loop;
+end
+$unused$;
 
 -- A condition for the rows with these keys, which uses the index whatever the statistics say.
 create or replace function synapsedb.has_keys(target regclass, keys text[]) returns text language sql stable

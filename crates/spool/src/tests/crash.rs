@@ -21,7 +21,7 @@ fn the_writer_that_is_killed() {
 }
 
 #[test]
-fn a_killed_writer_loses_nothing_that_was_complete() {
+fn a_killed_writer_loses_no_complete_transaction() {
     let dir = temporary();
     let config = Config { segment_bytes: 20_000, frame_bytes: 500, ..Config::default() };
     let mut complete = 0;

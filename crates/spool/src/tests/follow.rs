@@ -138,7 +138,7 @@ fn large_transactions_and_messages_are_read_intact() {
 }
 
 #[test]
-fn a_reader_begins_anywhere_in_a_large_segment() {
+fn a_reader_can_start_at_any_position_in_a_large_segment() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), Config::default()).unwrap();
     for lsn in 1..=500 {

@@ -145,7 +145,7 @@ fn transactions_are_readable_from_every_position_and_after_reopening() {
 }
 
 #[test]
-fn an_open_transaction_is_not_seen_and_an_aborted_one_leaves_nothing() {
+fn open_and_aborted_transactions_are_not_visible() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     append(&mut writer, 10, 1).unwrap();
@@ -250,7 +250,7 @@ fn checkpoints_move_the_end_and_are_not_read() {
 }
 
 #[test]
-fn the_tail_outlives_the_deletion_of_all_transactions() {
+fn the_tail_position_is_preserved_when_all_transactions_are_trimmed() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     append(&mut writer, 10, 40).unwrap();
@@ -269,7 +269,7 @@ fn the_tail_outlives_the_deletion_of_all_transactions() {
 }
 
 #[test]
-fn an_empty_spool_can_begin_anywhere() {
+fn an_empty_spool_can_start_at_any_lsn() {
     let dir = temporary();
     let (mut writer, spool) = open(dir.path(), id(), small()).unwrap();
     let tail = Tail { commit_lsn: Lsn(100), end_lsn: Lsn(108), vector: header(100).vector };

@@ -5,7 +5,7 @@
 //! the version of every replaced row, and decides whether the transaction had seen it.
 //!
 //! **Layers:** `refusal` · `staging` · `prepared` ← `session` ← `target` ← `batch` · `check_queue` ← `statement` ·
-//! `constraints` ← `transaction` ← `versions` ← `truncate` · `other_shards` ← `vote`
+//! `constraints` ← `transaction` ← `versions` ← `truncate` · `other_shards` · `row_locks` ← `vote`
 
 mod batch;
 mod check_queue;
@@ -13,6 +13,7 @@ mod constraints;
 mod other_shards;
 mod prepared;
 mod refusal;
+mod row_locks;
 mod session;
 pub mod staging;
 mod statement;
@@ -23,6 +24,7 @@ mod versions;
 mod vote;
 
 pub use refusal::VoteError;
+pub(crate) use row_locks::TRANSIT_MAX;
 pub use session::connect;
 pub use statement::StoredVersion;
 pub use transaction::{Replay, WrittenRows};

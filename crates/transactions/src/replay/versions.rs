@@ -220,6 +220,6 @@ fn spool_table(target: &Target) -> writers::Table {
     writers::Table { schema, name, keys: target.local_keys.clone() }
 }
 
-fn changed(table: &str) -> Refusal {
+pub(super) fn changed(table: &str) -> Refusal {
     Refusal::Conflict(format!("a row of {table} was changed concurrently"))
 }

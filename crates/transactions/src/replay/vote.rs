@@ -1,12 +1,15 @@
-//! The session in which a node replays, validates and prepares the global transactions of other nodes.
+//! The session in which a node locks rows for a transaction of another node, and replays, validates and prepares it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use synapsedb_cluster::lock_service::{LockError, LockRequest};
 use synapsedb_core::change::{Change, Relation};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput::{self, Message};
@@ -17,6 +20,7 @@ use synapsedb_replica::this_node::origin::parse_origin_name;
 
 use super::other_shards::OtherShards;
 use super::refusal::{Refusal, VoteError, duplicate};
+use super::row_locks::RowLocker;
 use super::session::{self, text};
 use super::transaction::Replay;
 use super::truncate::truncate;
@@ -32,6 +36,8 @@ pub(crate) struct VoteSession {
     decoded_before: u64,
     /// `None` between votes and after an error, so that a failed vote cannot be prepared.
     vote: Option<OpenVote>,
+    /// Present while the open transaction holds locks, and has not begun its vote.
+    locks: Option<VersionCheck>,
 }
 
 struct OpenVote {
@@ -52,7 +58,7 @@ impl VoteSession {
         replay.may_prepare = true;
         let rows = replay.session.query("select pg_catalog.pg_backend_pid()").await?;
         let pid = text(rows.first().context("the server returned no process ID")?, 0)?.parse()?;
-        Ok(Self { recent: recent.clone(), replay, pid, decoded_before: 0, vote: None })
+        Ok(Self { recent: recent.clone(), replay, pid, decoded_before: 0, vote: None, locks: None })
     }
 
     /// The process ID of the backend.
@@ -68,6 +74,56 @@ impl VoteSession {
     /// A counter that rises with every completed statement.
     pub(crate) fn progress(&self) -> Arc<AtomicU64> {
         self.replay.session.progress.clone()
+    }
+
+    /// Locks rows for a transaction of `origin`. The locks last until the end of its vote or [`Self::release_locks`].
+    ///
+    /// # Errors
+    /// The session is unusable. After the inner error, it has only the locks of earlier requests.
+    pub(crate) async fn lock_rows(
+        &mut self,
+        origin: NodeId,
+        request: &LockRequest,
+        arrived: Instant,
+    ) -> Result<Result<Vec<usize>, LockError>> {
+        let mut versions = match self.locks.take() {
+            Some(versions) => versions,
+            None => self.start(origin, include_str!("sql/begin_locks.sql")).await?,
+        };
+        let view = request.view.as_ref();
+        versions.seen = view.map(|view| view.seen.clone()).unwrap_or_default();
+        let session = &mut self.replay.session;
+        // A waiter for a released subtransaction would not notice a later rollback, so a savepoint is not nested.
+        let name = request.savepoint.map_or("locks".to_owned(), |n| format!("s{n}"));
+        let undo = request.roll_back_to.map(|n| format!("rollback to s{n}; release s{n};"));
+        let begin =
+            format!("savepoint {name}; set local lock_timeout = {}", request.lock_timeout_ms);
+        session.query(&(undo.unwrap_or_default() + &begin)).await?;
+        let recent = &self.recent;
+        let mut locker = RowLocker { recent, session, versions: &mut versions, view, arrived };
+        let result = locker.lock(request).await;
+        let end = if result.is_ok() {
+            "set local lock_timeout = 0".to_owned()
+        } else {
+            format!("rollback to {name}")
+        };
+        session
+            .query(&(end + if request.savepoint.is_none() { "; release locks" } else { "" }))
+            .await?;
+        self.decoded_before = versions.decoded_before;
+        self.locks = Some(versions);
+        Ok(result)
+    }
+
+    /// Ends a transaction that has only locked rows. It commits, because the commit time tells the next locker since
+    /// when the rows have been free.
+    ///
+    /// # Errors
+    /// The session is unusable.
+    pub(crate) async fn release_locks(&mut self) -> Result<()> {
+        self.locks = None;
+        self.replay.session.finish_owner_code().await?;
+        self.replay.session.query("set local synchronous_commit = off; commit").await.map(drop)
     }
 
     /// Begins a vote, and inserts its GID into `synapsedb.global_commit`. This node must have applied `seen`.
@@ -120,24 +176,37 @@ impl VoteSession {
     /// # Errors
     /// The connection is lost.
     pub(crate) async fn roll_back(&mut self) -> Result<()> {
-        self.vote = None;
+        (self.vote, self.locks) = (None, None);
         self.replay.reset(&self.recent);
         self.replay.session.query("rollback").await.map(drop)
     }
 
     async fn open(&mut self, gid: &Gid, seen: &VersionVector) -> Result<OpenVote> {
         let (recent, here) = (&self.recent, self.recent.node.identity.node);
-        // The history must be complete, and a peer can see a local commit before this node's readers do.
-        for origin in recent.spools.all().into_keys() {
-            recent.wait_rebuilt(origin).await?;
-        }
+        // A peer can see a local commit before this node's readers do.
         if !recent.own_commits.are_visible(seen.get(here)) {
             recent.own_commits.wait_visible(&recent.node, seen.get(here)).await?;
         }
-        self.replay.reset(recent);
+        let begin = if self.locks.take().is_some() { "reset application_name" } else { "begin" };
         let name = quote::literal(&gid.to_string());
-        let sql = quote::fill(include_str!("sql/begin_vote.sql"), &[("gid", &name)]);
-        let rows = self.replay.session.query(&sql).await?;
+        let sql =
+            quote::fill(include_str!("sql/begin_vote.sql"), &[("begin", begin), ("gid", &name)]);
+        Ok(OpenVote {
+            versions: VersionCheck { seen: seen.clone(), ..self.start(gid.origin(), &sql).await? },
+            relations: HashMap::new(),
+            other_shards: OtherShards::default(),
+            is_validated: false,
+        })
+    }
+
+    /// Runs a query that returns the rows of `synapsedb.begin_vote()`.
+    async fn start(&mut self, origin: NodeId, sql: &str) -> Result<VersionCheck> {
+        // The history must be complete.
+        for origin in self.recent.spools.all().into_keys() {
+            self.recent.wait_rebuilt(origin).await?;
+        }
+        self.replay.reset(&self.recent);
+        let rows = self.replay.session.query(sql).await?;
         let (first, origins) =
             rows.split_first().context("the server returned no transaction ID")?;
         let mut nodes = HashMap::new();
@@ -146,21 +215,15 @@ impl VoteSession {
                 nodes.insert(text(row, 0)?.parse()?, node);
             }
         }
-        let versions = VersionCheck {
-            origin: gid.origin(),
-            seen: seen.clone(),
+        Ok(VersionCheck {
+            origin,
+            seen: VersionVector::new(),
             xid: text(first, 0)?.parse()?,
             nodes,
             copied_before: text(first, 1)?.parse()?,
             decoded_before: self.decoded_before,
             hidden: HashMap::new(),
             late_refusal: None,
-        };
-        Ok(OpenVote {
-            versions,
-            relations: HashMap::new(),
-            other_shards: OtherShards::default(),
-            is_validated: false,
         })
     }
 

@@ -97,7 +97,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn messages_survive_the_transfer(
+        fn messages_round_trip_through_the_transfer_format(
             sizes in prop::collection::vec(prop_oneof![0usize..50, 100_000usize..600_000], 0..12),
         ) {
             let directory = tempfile::tempdir().unwrap();

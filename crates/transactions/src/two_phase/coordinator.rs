@@ -175,9 +175,12 @@ impl Run<'_> {
 
     /// Who votes in the current state of the cluster.
     async fn participants(&self) -> Result<(Condition, Vec<Participant>), CommitFailure> {
-        let (recent, CommitRequest { gid, scope, epoch, votes, .. }) =
+        let (recent, CommitRequest { gid, scope, epoch, votes, locks, .. }) =
             (&self.two_phase.recent, self.request);
         let state = recent.node.raft.state();
+        if locks.as_ref().is_some_and(|(_, version)| *version != state.shards.version) {
+            return Err(failure::conflict("Its row locks were held by a previous shard owner."));
+        }
         let condition = Condition {
             voters: voters(&state),
             epoch: *epoch,
@@ -260,7 +263,8 @@ impl Run<'_> {
         let changes = Arc::new(changes);
         *self.attempt.changes.lock() = Some(changes.clone());
         two_phase.recent.branches.keep_alive(gid);
-        Ok((VoteRequest { gid: gid.clone(), seen, bytes: changes.len() }, changes))
+        let locks = self.request.locks.clone().map(|(sessions, _)| sessions);
+        Ok((VoteRequest { gid: gid.clone(), seen, bytes: changes.len(), locks }, changes))
     }
 
     /// Waits for the decoder while it makes progress.

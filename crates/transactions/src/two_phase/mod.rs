@@ -13,9 +13,11 @@ mod coordinator;
 mod decoder;
 mod failure;
 mod finisher;
+mod lock_sessions;
 mod positions;
 mod protocol;
 mod recovery;
+mod remote_locks;
 mod rivals;
 mod service;
 mod vote_sessions;
@@ -49,6 +51,7 @@ pub struct TwoPhase {
     positions: positions::Readers,
     rotation: Mutex<VoterRotation>,
     sessions: vote_sessions::VoteSessions,
+    locks: lock_sessions::LockSessions,
     finisher: finisher::Finisher,
     recovery: recovery::Recovery,
     commit_seconds: Histogram,
@@ -76,6 +79,7 @@ impl TwoPhase {
             positions: Arc::default(),
             rotation: Mutex::default(),
             sessions: vote_sessions::VoteSessions::default(),
+            locks: lock_sessions::LockSessions::default(),
             finisher: finisher::Finisher::default(),
             recovery: recovery::Recovery::default(),
             commit_seconds,
@@ -90,6 +94,7 @@ impl TwoPhase {
         service::serve(self);
         coordinator::serve(self);
         voter::serve(self);
+        lock_sessions::serve(self);
     }
 
     /// Runs until shutdown. Transactions that are then unfinished stay prepared, and the next agent recovers them.

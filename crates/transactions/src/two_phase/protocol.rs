@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use synapsedb_cluster::lock_service::{LockError, LockRequest, LockSessions};
 use synapsedb_cluster::transaction_service::{CommitFailure, CommitRequest};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::two_phase::Gid;
 use synapsedb_core::version::VersionVector;
 
@@ -18,6 +20,8 @@ pub(super) const COMMIT: &str = "two_phase.commit";
 pub(super) const VOTE: &str = "two_phase.vote";
 /// From a voter to the origin: a GID and an offset, which return the next part of the change set.
 pub(super) const CHANGES: &str = "two_phase.changes";
+/// From a router to the owner of rows: a transaction's ID and a [`LockCall`], which return a [`LockProgress`].
+pub(super) const LOCK: &str = "two_phase.lock";
 
 /// How long a call waits for its result.
 pub(super) const POLL: Duration = Duration::from_millis(500);
@@ -55,6 +59,9 @@ pub(super) struct VoteRequest {
     pub(super) seen: VersionVector,
     /// The size of the change set.
     pub(super) bytes: u64,
+    /// The lock sessions, which cast the votes of their nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) locks: Option<LockSessions>,
 }
 
 impl VoteRequest {
@@ -76,4 +83,27 @@ pub(super) enum Ballot {
     Pending(u64),
     Yes,
     No(CommitFailure),
+}
+
+/// A call to a lock session, which also renews the session.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum LockCall {
+    /// `client` is the node and the process ID of the transaction's backend. Only the first request opens a session.
+    Start {
+        client: (NodeId, u32),
+        is_first: bool,
+        request: LockRequest,
+    },
+    Poll,
+    Cancel,
+    Release,
+}
+
+/// The state of a lock session's last request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum LockProgress {
+    Pending,
+    Done(Result<Vec<usize>, LockError>),
+    /// The session and its locks are gone, for this reason.
+    Lost(String),
 }

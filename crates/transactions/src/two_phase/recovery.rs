@@ -2,6 +2,7 @@
 //! node may take part in new ones.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::protocol::RETRY_PAUSE;
-use super::{TwoPhase, vote_sessions};
+use super::{TwoPhase, lock_sessions, vote_sessions};
 
 /// How often the server is searched for prepared transactions that have no branch.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,7 +45,7 @@ impl Recovery {
 }
 
 /// Recovers, and then keeps looking for transactions that a failed router has left prepared.
-pub(super) async fn run(two_phase: &TwoPhase) {
+pub(super) async fn run(two_phase: &Arc<TwoPhase>) {
     let recent = &two_phase.recent;
     drop(recent.node.activity.prepared().wait_for(|is_prepared| *is_prepared).await);
     // A vote of the previous agent could still hold locks.
@@ -70,6 +71,7 @@ pub(super) async fn run(two_phase: &TwoPhase) {
                 }
             }
             two_phase.sessions.close_idle(recent);
+            lock_sessions::release_expired(two_phase);
             let is_quiet = suspects.as_ref().is_some_and(BTreeSet::is_empty);
             tick::rest(if is_quiet { SWEEP_INTERVAL } else { RECHECK_INTERVAL }).await;
         }

@@ -8,17 +8,20 @@ use anyhow::Result;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use synapsedb_cluster::lock_service::RemoteLocks;
 use synapsedb_cluster::raft::ProposeError;
 use synapsedb_cluster::transaction_service::{
     BranchReport, CommitFailure, CommitRequest, TransactionService,
 };
+use synapsedb_core::deadlock::LockSession;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::{self, Level};
 use synapsedb_core::two_phase::{Command, DecisionLog, Gid, Status};
 use tokio::time::timeout;
 
 use super::protocol::{ANNOUNCE, CALL_TIMEOUT, COMMIT, CommitCall, CommitProgress, POLL};
-use super::{TwoPhase, coordinator, failure, recovery};
+use super::remote_locks::Locks;
+use super::{TwoPhase, coordinator, failure, lock_sessions, recovery};
 
 /// How long an announcement to another node is relied on. It is well below the decoder's idle timeout.
 const ANNOUNCEMENT_VALID: Duration = Duration::from_secs(5);
@@ -76,6 +79,18 @@ impl TransactionService for Service {
             }
         }
         reports
+    }
+
+    fn remote_locks(&self, id: String, node: NodeId, pid: u32) -> Box<dyn RemoteLocks> {
+        Box::new(Locks::new(self.0.clone(), id, (node, pid)))
+    }
+
+    fn lock_sessions(&self) -> Vec<LockSession> {
+        self.0.locks.report()
+    }
+
+    fn abort_lock_wait(&self, pid: u32, detail: String) -> bool {
+        lock_sessions::abort_wait(&self.0, pid, detail)
     }
 }
 

@@ -42,17 +42,24 @@ impl Default for VoteSessions {
 impl VoteSessions {
     pub(super) async fn take(&self, recent: &Arc<RecentWrites>) -> Result<PooledSession<'_>> {
         let permit = self.permits.acquire().await?;
-        let session = match self.take_idle() {
-            Some(session) => session,
-            None => {
-                let _opening = self.opening.acquire().await?;
-                match self.take_idle() {
-                    Some(session) => session,
-                    None => VoteSession::connect(recent).await?,
-                }
-            }
-        };
-        Ok(PooledSession { pool: self, session, _permit: permit })
+        Ok(PooledSession { pool: self, session: self.open(recent).await?, _permit: Some(permit) })
+    }
+
+    /// A session that does not count against the limit, because a vote must not wait for an open transaction's.
+    pub(super) async fn open(&self, recent: &Arc<RecentWrites>) -> Result<VoteSession> {
+        if let Some(session) = self.take_idle() {
+            return Ok(session);
+        }
+        let _opening = self.opening.acquire().await?;
+        match self.take_idle() {
+            Some(session) => Ok(session),
+            None => VoteSession::connect(recent).await,
+        }
+    }
+
+    /// Lets a session from [`Self::open`] return to the pool.
+    pub(super) fn adopt(&self, session: VoteSession) -> PooledSession<'_> {
+        PooledSession { pool: self, session, _permit: None }
     }
 
     fn take_idle(&self) -> Option<VoteSession> {
@@ -72,7 +79,7 @@ impl VoteSessions {
 pub(super) struct PooledSession<'a> {
     pool: &'a VoteSessions,
     session: VoteSession,
-    _permit: SemaphorePermit<'a>,
+    _permit: Option<SemaphorePermit<'a>>,
 }
 
 impl PooledSession<'_> {

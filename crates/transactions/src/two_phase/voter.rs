@@ -157,11 +157,16 @@ impl Vote<'_> {
 
     /// Writes the changes in an open transaction, and checks them.
     async fn validate(&mut self, start: Bytes) -> Result<(), VoteError> {
-        let (two_phase, VoteRequest { gid, seen, bytes }) = (self.two_phase, self.request);
+        let (two_phase, VoteRequest { gid, seen, bytes, locks }) = (self.two_phase, self.request);
         self.catch_up().await.map_err(VoteError::Failed)?;
         let released = two_phase.recent.branches.await_released().await;
-        let session =
-            two_phase.sessions.take(&two_phase.recent).await.map_err(VoteError::Failed)?;
+        let session = match locks.as_ref().filter(|locks| locks.nodes.contains(&self.here())) {
+            Some(locks) => {
+                two_phase.locks.take(&locks.id).await.map(|it| two_phase.sessions.adopt(it))
+            }
+            None => two_phase.sessions.take(&two_phase.recent).await,
+        };
+        let session = session.map_err(VoteError::Failed)?;
         self.set_activity(BranchActivity::Voting { pid: Some(session.pid()) });
         let session = self.session.insert(session);
         session.begin(gid, seen).await?;

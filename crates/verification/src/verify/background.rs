@@ -32,9 +32,7 @@ pub async fn run(comparisons: &Comparisons) -> Result<()> {
     let versions = table_versions(node).await?;
     let save = async {
         loop {
-            if let Err(error) = journal.save().await {
-                tracing::debug!("could not save the progress of verification: {error:#}");
-            }
+            journal.save().await;
             tick::rest(SAVE_INTERVAL).await;
         }
     };

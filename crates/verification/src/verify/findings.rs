@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_core::gap::TableFacts;
 use synapsedb_core::ids::NodeId;
 use synapsedb_replica::this_node::gaps::Table;
@@ -93,6 +94,7 @@ pub(super) async fn share_job(comparisons: &Comparisons, job: &JobBody, started:
         }
         *tables.entry(table).or_insert(true) &= part.is_equal();
     }
+    comparisons.journal.save().await;
     if job.state == JobState::Done && job.unreachable.is_empty() {
         let equal = tables
             .into_iter()
@@ -120,6 +122,11 @@ async fn receive(comparisons: &Comparisons, findings: &Findings) -> Result<()> {
         }
     }
     for (table, suspects) in &findings.different {
+        if !comparisons.differences.contains(table) {
+            let difference = format!("{} at {}", display(table), rfc3339(SystemTime::now()));
+            comparisons.journal.lock().passes.last_difference = Some(difference);
+            comparisons.journal.save().await;
+        }
         let is_suspect = suspects.contains(&node.identity.node);
         let kind = if is_suspect { DifferenceKind::Suspect } else { DifferenceKind::Different };
         differences::record(comparisons, table, kind).await?;

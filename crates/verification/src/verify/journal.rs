@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use anyhow::Result;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use synapsedb_cluster::os::files;
@@ -77,7 +76,7 @@ pub(super) struct Contents {
 pub struct Journal {
     path: PathBuf,
     contents: Mutex<Contents>,
-    saved: Mutex<Contents>,
+    saved: tokio::sync::Mutex<Contents>,
 }
 
 impl Journal {
@@ -85,22 +84,25 @@ impl Journal {
     pub(super) fn open(recent: &RecentWrites) -> Self {
         let path = recent.spools.folder().join(FILE);
         let contents = read(&path);
-        Self { path, saved: Mutex::new(contents.clone()), contents: Mutex::new(contents) }
+        Self { path, saved: contents.clone().into(), contents: Mutex::new(contents) }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock()
     }
 
-    /// Writes the file if anything has changed.
-    pub(super) async fn save(&self) -> Result<()> {
+    /// Writes the file if anything has changed. After a failure, the next call tries again.
+    pub(super) async fn save(&self) {
+        let mut saved = self.saved.lock().await;
         let (path, contents) = (self.path.clone(), self.lock().clone());
-        if *self.saved.lock() != contents {
-            let write = move || files::write_json(&path, &contents, 0o600).map(|()| contents);
-            let saved = tokio::task::spawn_blocking(write).await??;
-            *self.saved.lock() = saved;
+        if *saved == contents {
+            return;
         }
-        Ok(())
+        let write = move || files::write_json(&path, &contents, 0o600).map(|()| contents);
+        match async { anyhow::Ok(tokio::task::spawn_blocking(write).await??) }.await {
+            Ok(contents) => *saved = contents,
+            Err(error) => tracing::debug!("could not save the progress of verification: {error:#}"),
+        }
     }
 
     pub fn status(&self) -> BackgroundBody {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
-use synapsedb_cluster::http::api::rfc3339;
 use synapsedb_core::ids::NodeId;
 use synapsedb_replica::this_node::gaps::Table;
 
@@ -208,8 +207,6 @@ impl<'a> Round<'a> {
         if !comparisons.differences.contains(&table) {
             let table = display(&table);
             tracing::error!(table, "rows differ between the nodes; see `synapsedb verify`");
-            comparisons.journal.lock().passes.last_difference =
-                Some(format!("{table} at {}", rfc3339(SystemTime::now())));
         }
         let (members, mut suspects) = (self.members(name).len(), BTreeSet::new());
         if let Some(primary) = state.primary

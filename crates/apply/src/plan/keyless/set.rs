@@ -27,8 +27,8 @@ impl ChangeSet {
         let mut old_rows = TextArray::default();
         // For each row, the message with its final values.
         let mut last_changes: Vec<usize> = Vec::new();
-        // A statement does not see its own effects, so an update of what an earlier one wrote extends that one. Equal
-        // rows cannot be told apart: 1 → 2 and 2 → 3 have the same result as 1 → 3.
+        // A statement does not see its own effects, so an update of a row that an earlier update wrote is merged into
+        // it. Equal rows are indistinguishable: 1 → 2 and 2 → 3 have the same result as 1 → 3.
         let mut written: HashMap<String, Vec<usize>> = HashMap::new();
         let mut is_chained = false;
         for (number, raw) in messages.iter().enumerate() {

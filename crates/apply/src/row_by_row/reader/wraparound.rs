@@ -33,7 +33,7 @@ const SMALL_ROWS_MAX: usize = 1_000;
 const CACHED_MAX: usize = 256;
 
 /// The origin and the commit time that the server reports for a row.
-type Stamp = (NodeId, Timestamp);
+pub(crate) type Stamp = (NodeId, Timestamp);
 
 /// The sorted digests of the rows that some transactions wrote to a table; `None` if the spool does not show them.
 type WrittenRows = Option<Vec<u64>>;
@@ -116,8 +116,9 @@ pub(crate) async fn attribution(
     })
 }
 
-/// The `ctid`s of the frozen rows in a locked table without a key. `writers` has the uncertain values of `xmin`.
-pub(crate) async fn frozen_keyless_rows(
+/// The `ctid`s of the rows in a locked table without a key whose `xmin` is in `writers`, but which the span of that
+/// `xmin` has not written.
+pub(crate) async fn unwritten_keyless_rows(
     target: &mut Target<'_>,
     writers: &HashMap<String, (Stamp, Span)>,
 ) -> ChangeResult<Vec<String>> {

@@ -94,6 +94,7 @@ impl RowWriter {
                 Some(_) => {}
                 None => {
                     // An update can insert the row too, and a later delete must then wait for it.
+                    target.recent.history().inserts_into(target.plan.digest, incoming);
                     target.recent.history().arrived(row, incoming);
                     target.await_decoded().await?;
                 }

@@ -63,7 +63,7 @@ async fn decisions_are_batched_and_survive_snapshots_and_restarts() {
     for node in nodes {
         node.stop().await;
     }
-    // Alone, a node has nothing but its file.
+    // A node that runs alone can recover only from its file.
     for number in 1..=3 {
         let alone = start_with(&cluster, number, config(number)).await;
         assert!(log_of(&alone) == expected, "node {number}");
@@ -72,7 +72,7 @@ async fn decisions_are_batched_and_survive_snapshots_and_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proposal_outlasts_the_leader_and_is_checked_when_it_is_applied() {
+async fn a_proposal_survives_a_leader_change_and_is_validated_when_applied() {
     let cluster = TestCluster::new(3);
     let mut nodes =
         vec![start(&cluster, 1).await, start(&cluster, 2).await, start(&cluster, 3).await];

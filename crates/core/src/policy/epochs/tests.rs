@@ -10,7 +10,7 @@ use super::super::tests::{
 use super::*;
 use crate::time::Timestamp;
 
-/// The policies of a table: before any change, and what each change makes it.
+/// The policies of a table: the initial policy, and the policy after each change.
 struct Course {
     base: Rules,
     changes: Vec<Rules>,
@@ -38,7 +38,7 @@ fn table(rules: &Rules) -> TablePolicy {
     TablePolicy { policy: rules.policy.clone(), delta }
 }
 
-/// A history, and which of its transactions change the policy instead of the row: its place, and which change it is.
+/// A history, and the transactions in it that change the policy instead of the row, by index and change number.
 #[derive(Clone, Debug, Default)]
 struct Story {
     all: Vec<Written>,
@@ -51,7 +51,7 @@ impl Story {
         self.changes.iter().find(|(place, _)| *place == at).map(|(_, number)| *number)
     }
 
-    /// What of these writes changes the policy, and what the row.
+    /// Splits these writes into policy changes and row writes.
     fn parts<'w>(&self, known: &[&'w Written]) -> (Vec<&'w Written>, Vec<&'w Written>) {
         known.iter().copied().partition(|write| self.change(write).is_some())
     }
@@ -73,7 +73,7 @@ impl Story {
         defined(rules, &counts)
     }
 
-    /// What a node knows of the policy, told in a wrong order; and what the table has.
+    /// The policy changes that a node knows, recorded out of order, and the table's current policy.
     fn epochs(&self, course: &Course, known: &[&Written]) -> (Epochs, TablePolicy) {
         let (changes, _) = self.parts(known);
         let mut epochs = Epochs::default();
@@ -100,7 +100,7 @@ impl Story {
                 all.extend(written.map(|write| self.with(write, None)));
                 let number = self.changes.len();
                 if number < course.changes.len() && !self.all.is_empty() {
-                    // A transaction whose row nobody looks at.
+                    // A transaction whose row is ignored.
                     let change = next(&self.all, Some([0, 0]), origin, &seen, Statement::Delete);
                     all.push(self.with(change.unwrap(), Some(number)));
                 }
@@ -117,7 +117,7 @@ impl Story {
     }
 }
 
-/// Whatever a node knows of a story, its row is as it is defined.
+/// Checks that the row matches the definition for every subset of a story that a node can know.
 fn every_set_is_as_defined(course: &Course, story: &Story) -> usize {
     let all = vectors(&story.all, node(4));
     for vector in &all {
@@ -135,7 +135,7 @@ fn every_set_is_as_defined(course: &Course, story: &Story) -> usize {
 }
 
 #[test]
-fn every_row_of_every_small_history_is_as_defined_while_the_policy_changes() {
+fn every_row_of_every_small_history_matches_the_model_across_policy_changes() {
     for course in courses() {
         let (mut stories, mut rows) = (vec![Story::default()], 0);
         for length in 1..=4 {
@@ -149,7 +149,7 @@ fn every_row_of_every_small_history_is_as_defined_while_the_policy_changes() {
 }
 
 #[test]
-fn a_change_is_forgotten_when_no_transaction_without_it_can_meet_another() {
+fn a_policy_change_is_pruned_once_no_earlier_transaction_can_conflict() {
     let version = |origin, lsn: u64| RowVersion {
         commit_time: Timestamp(lsn as i64),
         origin: node(origin),
@@ -171,13 +171,13 @@ fn a_change_is_forgotten_when_no_transaction_without_it_can_meet_another() {
         effect: super::super::Effect::Update,
         changed: &nothing.1,
     };
-    // One that had not seen it, and was not noted: only the row tells.
+    // An unrecorded write that had not seen the change: only the row holds its result.
     assert_eq!(epochs.settle(&first, &[write(version(2, 20))]), PolicyDecision::Plain);
-    // Not seen by all: all is kept.
+    // Until all nodes have seen the change, everything is retained.
     epochs.forget(&vector(&[(1, 9), (2, 50)]), &vector(&[(1, 30), (2, 60)]));
     epochs.forget(&vector(&[(1, 9), (2, 99)]), &vector(&[(1, 30), (2, 99)]));
     assert!(!epochs.is_empty());
-    // Seen by all: what had not seen it lies before what is known now.
+    // Once all nodes have seen it, the transactions that had not are before the known positions.
     epochs.forget(&vector(&[(1, 10), (2, 60)]), &vector(&[(1, 30), (2, 70)]));
     epochs.forget(&vector(&[(1, 30), (2, 69)]), &vector(&[(1, 30), (2, 90)]));
     assert!(!epochs.is_empty());

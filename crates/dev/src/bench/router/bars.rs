@@ -1,7 +1,7 @@
-//! The bars: what the router has to reach beside the others of the same run.
+//! The performance targets that the router must meet relative to the other routes of the same run.
 //!
-//! A machine's speed may change by half within a run. So each round compares what was measured one right after the
-//! other, and the median of the rounds' comparisons is held to the bar, not the comparison of two medians.
+//! A machine's speed may change by half within a run. Each round therefore compares consecutive measurements, and the
+//! target applies to the median of these comparisons, not to the comparison of two medians.
 
 use std::fmt;
 
@@ -14,25 +14,25 @@ use crate::bench::report::median;
 
 /// Bytes of resident memory that an idle client may cost.
 const IDLE_BYTES_MAX: f64 = 4096.0;
-/// How much longer than the median client of a crowd one in a hundred may wait.
+/// The maximum ratio of the 99th percentile to the median latency with thousands of clients.
 const CROWD_SPREAD_MAX: f64 = 3.0;
-/// The share of PgBouncer's speed that a large answer must reach.
+/// The share of PgBouncer's speed that a large result must reach.
 const COPY_SHARE_MIN: f64 = 0.95;
 /// The share of the baseline's throughput that the router must reach.
 const BASELINE_SHARE_MIN: f64 = 0.95;
 /// The share of a plain function's throughput that a function with `set_config` must reach.
 const SETTER_SHARE_MIN: f64 = 0.5;
 
-/// Gives the values of a figure, one a round; none if it was not measured.
+/// Returns the values of a figure, one per round; none if it was not measured.
 type Values<'a> = dyn Fn(&str, Route) -> &'a [f64] + 'a;
 
-/// A bar, and whether it was reached.
+/// A target, and whether it was met.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Judged {
     what: String,
     value: f64,
     bar: f64,
-    /// The value must not be more than the bar, or else not less.
+    /// Whether the target is an upper bound rather than a lower bound.
     at_most: bool,
     met: bool,
 }
@@ -53,7 +53,7 @@ fn at_least(what: &str, value: f64, bar: f64) -> Judged {
     Judged { what: what.to_owned(), value, bar, at_most: false, met: value >= bar }
 }
 
-/// All bars whose figures were measured.
+/// Evaluates all targets whose figures were measured.
 pub(super) fn judge(values: &Values<'_>, clients: &[u32]) -> Vec<Judged> {
     let mut bars = Vec::new();
     let share = |what: &str, other| compare(values, what, other, |ours, theirs| ours / theirs);
@@ -106,7 +106,7 @@ pub(super) fn judge(values: &Values<'_>, clients: &[u32]) -> Vec<Judged> {
     bars
 }
 
-/// The median of what the rounds say of the router beside another; nothing if one of them was not measured.
+/// The median of the per-round comparisons of the router with another route; `None` if either was not measured.
 fn compare(values: &Values<'_>, what: &str, other: Route, by: fn(f64, f64) -> f64) -> Option<f64> {
     let rounds = values(what, Route::Synapsedb).iter().zip(values(what, other));
     median(&rounds.map(|(ours, theirs)| by(*ours, *theirs)).collect::<Vec<_>>())
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slower_and_dearer_than_pgbouncer_is_missed() {
+    fn a_target_is_missed_only_if_the_router_is_worse_than_pgbouncer() {
         let values = |what: &str, route| -> &[f64] {
             match (what, route) {
                 ("tps, simple, 16 clients", Route::Synapsedb) => &[9.0],
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn each_round_is_compared_by_itself() {
+    fn routes_are_compared_within_each_round() {
         // The machine slows down by half and more; the router is a tenth faster in each round.
         let values = |what: &str, route| -> &[f64] {
             match (what, route) {

@@ -1,4 +1,4 @@
-//! What is measured: one node, and the proxies before its server.
+//! The test bed: one node, and the proxies in front of its server.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,18 +14,18 @@ use crate::cluster::Cluster;
 /// Sessions of the server: those of the largest point without a pool, of all pools, and of the agent.
 const CONNECTIONS: u32 = 600;
 
-/// A node and its proxies; all ended when dropped.
+/// A node and its proxies, which are all stopped on drop.
 pub(super) struct Bed {
-    // Before the cluster, so that they are ended before it.
+    // Declared before the cluster, so that the proxies are stopped first.
     proxies: BTreeMap<Route, Proxy>,
-    /// A PgBouncer too old for prepared statements in transaction mode keeps whole sessions for them.
+    /// A PgBouncer that is too old for prepared statements in transaction mode uses session pooling for them.
     prepared: BTreeMap<Route, Proxy>,
     baseline: Option<Box<Self>>,
     cluster: Cluster,
 }
 
 impl Bed {
-    /// Starts a node with pgbench's tables, and the proxies of these ways. `extra` are keys of the router.
+    /// Starts a node with pgbench's tables, and the proxies of these routes. `extra` are router settings.
     pub(super) async fn make(
         binary: &Binary,
         options: &Options,
@@ -109,7 +109,7 @@ impl Bed {
         &self.baseline.as_deref().filter(|_| route == Route::Baseline).unwrap_or(self).cluster
     }
 
-    /// Where clients of a way connect; `prepared` says whether they use prepared statements.
+    /// Where the clients of a route connect; `prepared` specifies whether they use prepared statements.
     pub(super) fn entrance(&self, route: Route, prepared: bool) -> Result<Server> {
         match route {
             Route::Direct => Ok(self.server().clone()),
@@ -120,7 +120,7 @@ impl Bed {
         }
     }
 
-    /// The process of a way; none for the direct one.
+    /// The proxy process of a route; `None` for the direct route.
     pub(super) fn pid(&self, route: Route, prepared: bool) -> Result<Option<u32>> {
         match route {
             Route::Direct => Ok(None),
@@ -140,7 +140,7 @@ impl Bed {
         special.or_else(|| self.proxies.get(&route)).context("this proxy was not started")
     }
 
-    /// What the proxies say of themselves.
+    /// The versions that the proxies report.
     pub(super) fn versions(&self) -> Vec<String> {
         let mut versions: Vec<_> =
             self.proxies.values().map(|proxy| proxy.version().to_owned()).collect();
@@ -162,7 +162,7 @@ impl Bed {
         }
     }
 
-    /// The SCRAM verifier of the application's role, with which PgBouncer knows clients and is known to the server.
+    /// The SCRAM verifier of the application's role, which PgBouncer uses to authenticate clients and to log in.
     async fn verifier(&self) -> Result<String> {
         let query = include_str!("verifier.sql");
         Ok(self.cluster.node(1).agent_server().try_rows(query).await?.concat())

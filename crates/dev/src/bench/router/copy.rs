@@ -1,4 +1,4 @@
-//! One large answer: how fast it passes.
+//! The throughput of one large result.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::bench::cpu::spent_s;
 pub(super) const SPEED: &str = "COPY out of wide rows";
 /// Bytes of a row as it is copied, its line end included.
 const ROW_BYTES: u32 = 8_001;
-/// The rows, made by the server on the way.
+/// The rows, which the server generates on the fly.
 const ROWS: &str = include_str!("copy.sql");
 
 /// One round.

@@ -1,4 +1,4 @@
-//! Thousands of clients: what an idle one costs in memory, and how they share a few server connections.
+//! Thousands of clients: the memory cost of an idle client, and how they share a few server connections.
 
 use std::time::Duration;
 
@@ -12,17 +12,17 @@ use super::{Options, Part, Route};
 use crate::client::{Server, Session};
 use crate::process;
 
-/// Figures that have a bar.
+/// Figures that have a target.
 pub(super) const PER_CLIENT: &str = "resident memory per idle client";
 pub(super) const SPREAD: &str = "crowd, p99 by p50";
 pub(super) const ERRORS: &str = "crowd, errors";
 
-/// Logins at once while the idle clients come.
+/// The number of concurrent logins while the idle clients connect.
 const LOGINS: usize = 16;
 /// How long the idle clients have been idle when memory is read.
 const SETTLED: Duration = Duration::from_secs(3);
 
-/// Both figures of all ways, once.
+/// Measures both figures once for all routes.
 pub(super) async fn measure(bed: &Bed, options: &Options, report: &mut Report) -> Result<()> {
     for route in options.of(&[Route::Synapsedb, Route::Pgbouncer]) {
         if options.has(Part::Memory) {
@@ -41,7 +41,7 @@ async fn idle(bed: &Bed, route: Route, options: &Options, report: &mut Report) -
     let (server, pid) = (bed.entrance(route, false)?, bed.pid(route, false)?);
     let pid = pid.context("a process")?;
     let resident = || process::memory(pid).context("the process is gone").map(|now| now.now_bytes);
-    // What the first clients cost once is no cost of a client.
+    // The one-time cost of the first clients is not a per-client cost.
     drop(log_in(&server, LOGINS).await?);
     tokio::time::sleep(SETTLED).await;
     let before = resident()?;
@@ -49,14 +49,14 @@ async fn idle(bed: &Bed, route: Route, options: &Options, report: &mut Report) -
     tokio::time::sleep(SETTLED).await;
     let bytes = resident()?.saturating_sub(before) as f64 / sessions.len() as f64;
     report.add(PER_CLIENT, route, bytes, "bytes");
-    // All are still there and of use.
+    // All sessions are still open and usable.
     for session in sessions.iter().step_by(100) {
         session.rows("select 1").await.context("an idle client")?;
     }
     Ok(())
 }
 
-/// Sessions that have asked once and are idle since.
+/// Opens sessions that run one query and then stay idle.
 async fn log_in(server: &Server, count: usize) -> Result<Vec<Session>> {
     let mut running = JoinSet::new();
     let mut sessions = Vec::with_capacity(count);
@@ -79,7 +79,7 @@ async fn log_in(server: &Server, count: usize) -> Result<Vec<Session>> {
     Ok(sessions)
 }
 
-/// An error of a client is a figure here, not the end of the benchmark.
+/// A client error is recorded as a result here, and does not end the benchmark.
 async fn crowd(bed: &Bed, route: Route, options: &Options, report: &mut Report) {
     let measured = async || {
         let server = bed.entrance(route, false)?;

@@ -1,4 +1,4 @@
-//! `pgbench -S` at every protocol and number of clients: speed, time and cost of all ways in turn.
+//! `pgbench -S` for every protocol and number of clients: throughput, latency and cost of each route in turn.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::{Options, Part, Route};
 use crate::bench::cpu::spent_s;
 use crate::binary::Binary;
 
-/// How long a process is watched that has nothing to do.
+/// How long an idle process is observed.
 const IDLE: Duration = Duration::from_secs(3);
 /// The key of the router's configuration that says how many single-threaded loops it has.
 const WORKERS: &str = "workers";
 
-/// What a point costs one way.
+/// The cost of one point on one route.
 struct Measured {
     outcome: Outcome,
     /// Processor time of the proxy, in seconds.
@@ -44,7 +44,7 @@ pub(super) async fn measure(
         for clients in &options.clients {
             let point = Point { protocol, clients: *clients, seconds: options.seconds };
             let mut direct_us = None;
-            // The direct way is the first of each point: what a proxy adds is told against it.
+            // The direct route runs first at each point, because it is the baseline for a proxy's overhead.
             for route in turn(&options.of(&Route::ALL), round) {
                 let measured = one(bed, route, point).await?;
                 if route == Route::Direct {
@@ -57,7 +57,7 @@ pub(super) async fn measure(
     Ok(())
 }
 
-/// The same ways, another one first in each round, but for the direct one.
+/// The same routes, rotated in each round, except that the direct route stays first.
 pub(super) fn turn(routes: &[Route], round: u32) -> Vec<Route> {
     let (mut turned, mut proxies): (Vec<_>, Vec<_>) =
         routes.iter().copied().partition(|route| *route == Route::Direct);
@@ -117,7 +117,7 @@ fn add(
     }
 }
 
-/// Which share of a core a process takes that has nothing to do.
+/// The share of a core that an idle process uses.
 async fn idle_share(pid: u32) -> Result<f64> {
     let before = spent_s(pid)?;
     tokio::time::sleep(IDLE).await;
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_proxy_has_its_turn_and_the_direct_way_comes_first() {
+    fn the_direct_route_runs_first_and_the_proxies_rotate() {
         let firsts: Vec<_> = (0..5).map(|round| turn(&Route::ALL, round)[1]).collect();
         assert_eq!(firsts, &Route::ALL[1..]);
         assert!((0..5).all(|round| turn(&Route::ALL, round)[0] == Route::Direct));

@@ -1,8 +1,8 @@
-//! Measures the way of statements through the router, beside a direct way, PgBouncer and HAProxy in the same run.
+//! Measures statements through the router, compared with a direct connection, PgBouncer and HAProxy in the same run.
 //!
-//! One node of SynapseDB is the server of all of them. They are measured in turn, point by point and round after round,
-//! so that what else the machine does meets all; the figure is the median of the rounds. TLS is off everywhere.
-//! `docs/benchmarks.md` says what each figure means.
+//! All routes lead to the same SynapseDB node. They alternate at each point and in each round, so that other load on
+//! the machine affects all of them; the result is the median of the rounds. TLS is off everywhere. `docs/benchmarks.md`
+//! explains each figure.
 
 mod bars;
 mod bed;
@@ -22,7 +22,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::binary::Binary;
 use report::Report;
 
-/// Descriptors beside those of the clients.
+/// File descriptors in addition to those of the clients.
 const FILES_BESIDE: u64 = 1_000;
 
 /// A group of figures.
@@ -121,7 +121,7 @@ impl Options {
         parts.iter().any(|part| self.has(*part))
     }
 
-    /// The ways to measure, of these.
+    /// The routes to measure, given this selection.
     fn of(&self, routes: &[Route]) -> Vec<Route> {
         let wanted = |route: &&Route| self.routes.is_empty() || self.routes.contains(route);
         let exists = |route: &&Route| **route != Route::Baseline || self.baseline.is_some();
@@ -155,12 +155,12 @@ impl Route {
 /// Measures and prints.
 ///
 /// # Errors
-/// When a proxy is not installed or does not start, or a client of it gets an error.
+/// When a proxy is not installed or does not start, or one of its clients gets an error.
 pub async fn run(binary: Binary, options: Options) -> Result<()> {
     raise_files(u64::from(options.crowd) * 2 + FILES_BESIDE)?;
     let mut report = Report::new(&options);
     let measured = measure(&binary, &options, &mut report).await;
-    // What has been measured before an error is not lost.
+    // Results measured before an error are not lost.
     report.print();
     if let Some(path) = &options.json {
         let text = serde_json::to_string_pretty(&report)?;
@@ -198,7 +198,7 @@ async fn measure(binary: &Binary, options: &Options, report: &mut Report) -> Res
     Ok(())
 }
 
-/// Lets this process and those that it starts open so many files.
+/// Raises the open file limit of this process and its children.
 fn raise_files(wanted: u64) -> Result<()> {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < wanted) {

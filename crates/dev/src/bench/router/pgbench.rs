@@ -1,4 +1,4 @@
-//! Runs pgbench and reads what it found.
+//! Runs pgbench and parses its results.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,16 +9,16 @@ use anyhow::{Context as _, Result, bail};
 use crate::client::Server;
 use crate::postgres::programs;
 
-/// Transactions whose times are logged at more than one client: writing all of them would be a load of its own.
+/// The transactions whose latency is logged with more than one client: logging all of them would add load.
 const SAMPLED: f64 = 0.1;
 
-/// Clients of one thread of pgbench in a crowd.
+/// Clients per pgbench thread when there are thousands of clients.
 const CLIENTS_PER_THREAD: u32 = 250;
 
 /// How statements are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// As one text.
+    /// As one query string.
     Simple,
     /// As text and parameters, parsed each time.
     Extended,
@@ -30,7 +30,7 @@ impl Protocol {
     /// All, in the order in which they are measured.
     pub(super) const ALL: [Self; 3] = [Self::Simple, Self::Extended, Self::Prepared];
 
-    /// As pgbench calls it.
+    /// The name that pgbench uses.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Simple => "simple",
@@ -40,18 +40,18 @@ impl Protocol {
     }
 }
 
-/// One point: what is run.
+/// The parameters of one measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     /// How statements are sent.
     pub(super) protocol: Protocol,
-    /// Clients at once.
+    /// The number of concurrent clients.
     pub(super) clients: u32,
-    /// For how long.
+    /// The duration.
     pub(super) seconds: u32,
 }
 
-/// What was found.
+/// The results of a run.
 #[derive(Debug)]
 pub(super) struct Outcome {
     /// Transactions per second without the time of connecting.
@@ -72,20 +72,20 @@ impl Outcome {
     }
 }
 
-/// Makes and fills pgbench's tables.
+/// Creates and fills pgbench's tables.
 ///
 /// # Errors
-/// What pgbench says.
+/// pgbench fails; the error contains its output.
 pub(super) async fn fill(server: &Server, scale: u32) -> Result<()> {
     let scale = scale.to_string();
     run(server, &["-i", "-q", "-s", &scale]).await?;
     server.try_rows("checkpoint").await.map(drop).or_else(|_| anyhow::Ok(()))
 }
 
-/// How long so many clients take to connect, in seconds: pgbench counts it as part of the time that it is given.
+/// How long this number of clients takes to connect, in seconds: pgbench counts that time as part of its duration.
 ///
 /// # Errors
-/// What pgbench says.
+/// pgbench fails; the error contains its output.
 pub(super) async fn connecting_s(server: &Server, clients: u32) -> Result<f64> {
     let count = clients.to_string();
     let threads = threads(clients).to_string();
@@ -99,7 +99,7 @@ pub(super) async fn connecting_s(server: &Server, clients: u32) -> Result<f64> {
 /// Runs the read-only script at one point.
 ///
 /// # Errors
-/// What pgbench says, also when a single client of it got an error.
+/// pgbench or any one of its clients fails; the error contains its output.
 pub(super) async fn select(server: &Server, point: Point) -> Result<Outcome> {
     measure(server, point, &["-S"]).await
 }
@@ -129,7 +129,7 @@ async fn measure(server: &Server, point: Point, script: &[&str]) -> Result<Outco
     Ok(Outcome { tps, transactions, times_us: times(folder.path())?, elapsed })
 }
 
-/// Threads of pgbench: two, and more for a crowd, since each looks at all its clients whenever one has an answer.
+/// The number of pgbench threads: two, or more for many clients, because a thread scans all its clients per response.
 fn threads(clients: u32) -> u32 {
     clients.min(2).max(clients / CLIENTS_PER_THREAD)
 }
@@ -173,7 +173,7 @@ fn times(folder: &Path) -> Result<Vec<u64>> {
     let mut times = Vec::new();
     for entry in std::fs::read_dir(folder)? {
         let text = std::fs::read_to_string(entry?.path())?;
-        // The last line may be cut: pgbench was told to end by the clock.
+        // The last line may be truncated, because pgbench stops at a time limit.
         let third = text.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok());
         times.extend::<Vec<u64>>(third.collect());
     }
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_pgbench_prints() -> Result<()> {
+    fn pgbench_output_is_parsed_and_failed_transactions_are_an_error() -> Result<()> {
         let text = "number of transactions actually processed: 1200\n\
                     number of failed transactions: 0 (0.000%)\n\
                     tps = 240.5 (without initial connection time)\n";
@@ -197,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_has_more_threads() {
+    fn thread_count_grows_with_the_number_of_clients() {
         assert_eq!([1, 2, 100, 5_000].map(threads), [1, 2, 2, 20]);
     }
 
     #[test]
-    fn reads_the_times_of_all_threads() -> Result<()> {
+    fn latencies_are_read_from_the_logs_of_all_threads() -> Result<()> {
         let folder = tempfile::tempdir()?;
         std::fs::write(folder.path().join("log.1"), "0 1 90 0 1 2\n0 2 30 0 1 3\n")?;
         std::fs::write(folder.path().join("log.1.1"), "1 1 60 0 1 2\n")?;

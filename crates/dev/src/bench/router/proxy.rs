@@ -1,4 +1,4 @@
-//! PgBouncer and HAProxy as child processes: on a free port of loopback, as an unprivileged user, ended when dropped.
+//! PgBouncer and HAProxy as child processes: on a free loopback port, as an unprivileged user, stopped on drop.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,7 +19,7 @@ use crate::reaper::Reaper;
 
 /// How long a proxy may take to start or to stop.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Where distributions put programs, beside the `PATH`.
+/// Where distributions install binaries, in addition to the `PATH`.
 const FOLDERS: [&str; 2] = ["/usr/sbin", "/usr/bin"];
 /// The first PgBouncer that keeps prepared statements in transaction mode.
 const KEEPS_PREPARED: (u32, u32) = (1, 21);
@@ -33,7 +33,7 @@ pub(crate) struct Proxy {
     folder: tempfile::TempDir,
 }
 
-/// How a PgBouncer is to run.
+/// The configuration of a PgBouncer.
 pub(crate) struct PgBouncer {
     /// The program.
     pub(crate) program: PathBuf,
@@ -49,10 +49,10 @@ pub(crate) struct PgBouncer {
     pub(crate) pool_size: u32,
 }
 
-/// The program of this name, or the one that was asked for.
+/// The program of this name, or the explicitly requested one.
 ///
 /// # Errors
-/// It is not installed, with what to do.
+/// The program is not installed. The error includes a hint.
 pub(crate) fn find(name: &str, wanted: Option<&Path>) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(FOLDERS.iter().map(PathBuf::from));
@@ -66,7 +66,7 @@ pub(crate) fn find(name: &str, wanted: Option<&Path>) -> Result<PathBuf> {
 }
 
 impl PgBouncer {
-    /// Whether prepared statements live in transaction mode.
+    /// Whether prepared statements are supported in transaction mode.
     pub(crate) fn keeps_prepared(&self) -> Result<bool> {
         let version = version(&self.program, "--version")?;
         let number = version.split_whitespace().find(|word| word.contains('.'));
@@ -98,7 +98,7 @@ impl PgBouncer {
 }
 
 impl Proxy {
-    /// Starts a PgBouncer before `server`.
+    /// Starts a PgBouncer in front of `server`.
     pub(crate) async fn pgbouncer(server: &Server, config: &PgBouncer) -> Result<Self> {
         Self::pgbouncer_at(Location::Local, "127.0.0.1", server, config).await
     }
@@ -122,7 +122,7 @@ impl Proxy {
         Self::start(command, entrance, version, folder).await
     }
 
-    /// Starts an HAProxy before `server`.
+    /// Starts an HAProxy in front of `server`.
     pub(crate) async fn haproxy(server: &Server) -> Result<Self> {
         let program = find("haproxy", None)?;
         let folder = folder()?;
@@ -173,7 +173,7 @@ impl Proxy {
         self.child.id()
     }
 
-    /// What it says of itself.
+    /// The version that the proxy reports.
     pub(crate) fn version(&self) -> &str {
         &self.version
     }
@@ -192,17 +192,17 @@ impl Drop for Proxy {
     }
 }
 
-/// The first line of what a program says of its version.
+/// The first line of a program's version output.
 fn version(program: &Path, argument: &str) -> Result<String> {
     let output = Command::new(program).arg(argument).output();
     let output = output.with_context(|| format!("run {}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let line = text.lines().next().unwrap_or_default();
-    // HAProxy adds where it is told about.
+    // HAProxy appends the address of its web site.
     Ok(line.split(" - http").next().unwrap_or_default().to_owned())
 }
 
-/// A new folder into which the unprivileged user may look.
+/// A new directory that the unprivileged user can access.
 fn folder() -> Result<tempfile::TempDir> {
     let folder = tempfile::Builder::new().prefix("synapsedb-proxy-").tempdir()?;
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;

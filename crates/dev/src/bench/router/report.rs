@@ -1,4 +1,4 @@
-//! The figures of all ways, the bars that they are held to, and what is needed to read them.
+//! The results of all routes, their targets, and their context.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ pub(super) struct Report {
     postgres: String,
     /// The version of the binary.
     synapsedb: String,
-    /// What the proxies say of themselves.
+    /// The versions that the proxies report.
     proxies: Vec<String>,
     rows: Vec<Row>,
     bars: Vec<Judged>,
 }
 
-/// A figure of every way, one value per round.
+/// A figure for every route, with one value per round.
 #[derive(Serialize)]
 struct Row {
     what: String,
@@ -61,7 +61,7 @@ impl Report {
         Ok(())
     }
 
-    /// Adds a figure of one way in one round.
+    /// Adds a figure of one route in one round.
     pub(super) fn add(&mut self, what: &str, route: Route, value: f64, unit: &'static str) {
         let index = self.rows.iter().position(|row| row.what == what).unwrap_or_else(|| {
             let (values, medians) = (BTreeMap::new(), BTreeMap::new());
@@ -75,13 +75,13 @@ impl Report {
         self.bars = bars::judge(&|what, route| self.values(what, route), &self.options.clients);
     }
 
-    /// The values of a figure, one a round.
+    /// The values of a figure, one per round.
     fn values(&self, what: &str, route: Route) -> &[f64] {
         let row = self.rows.iter().find(|row| row.what == what);
         row.and_then(|row| row.values.get(&route)).map_or(&[], Vec::as_slice)
     }
 
-    /// Prints it for people.
+    /// Prints the report in human-readable form.
     pub(super) fn print(&self) {
         let Machine { command, cores, memory_gib, kernel } = &self.machine;
         println!("{command}");

@@ -39,7 +39,7 @@ const BATCH: &str =
     "insert into event (customer, note) select g, md5(g::text) from generate_series(1, 200) g;";
 const RANGE_UPDATE: &str = r"\set k random(0, 199) * 100
     update stock set n = n + 1 where id > :k and id <= :k + 100;";
-const DISTRIBUTE: &str =
+pub(crate) const DISTRIBUTE: &str =
     "select synapsedb.distribute('tenant', 'id'), synapsedb.distribute('entry', 'tenant')";
 const STORE_PARTIALLY: &str = "select synapsedb.distribute('tenant', 'id', replicas => 2),
     synapsedb.distribute('entry', 'tenant', replicas => 2)";

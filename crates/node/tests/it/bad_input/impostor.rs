@@ -1,4 +1,4 @@
-//! A peer with a true certificate that sends garbage: refused by name, and no other stream suffers.
+//! A peer with a valid certificate sends garbage. It is refused with a specific error, and no other stream is affected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use super::lane;
 use crate::NOTICED;
 
-/// What is sent in the place of transactions, and what the receiver must say of it.
+/// What is sent in place of transactions, and the error that the receiver must report.
 const STAGES: [&str; 4] = ["exceeds the limit of", "checksum", "does not follow", "malformed"];
 
 fn number(node: u16) -> NodeId {
@@ -34,7 +34,7 @@ pub(super) fn identity(cluster: &Cluster, node: u16) -> Identity {
     known.node(node).unwrap().first_identity(&known)
 }
 
-/// A frame of one whole transaction, as a spool would send it.
+/// A frame of one complete transaction, as a spool would send it.
 pub(super) fn frame(id: SpoolId, commit_lsn: Lsn, message: &[u8]) -> Bytes {
     let folder = tempfile::tempdir().unwrap();
     let (mut writer, spool) = spool::open(folder.path(), id, spool::Config::default()).unwrap();
@@ -49,7 +49,7 @@ pub(super) fn frame(id: SpoolId, commit_lsn: Lsn, message: &[u8]) -> Bytes {
     spool.reader_after(Lsn::ZERO).unwrap().try_next().unwrap().unwrap().raw
 }
 
-/// Answers one request for transactions with garbage.
+/// Responds to one request for transactions with garbage.
 async fn serve(id: SpoolId, stage: usize, mut stream: PeerStream) -> std::io::Result<()> {
     let length = stream.io.read_u32_le().await?;
     let mut request = vec![0; length as usize];
@@ -59,7 +59,7 @@ async fn serve(id: SpoolId, stage: usize, mut stream: PeerStream) -> std::io::Re
     let answer = br#"{"answer":"frames"}"#;
     stream.io.write_u32_le(u32::try_from(answer.len()).unwrap()).await?;
     stream.io.write_all(answer).await?;
-    // A message of kind I that ends too early, in a frame with nothing wrong.
+    // A truncated message of kind I in a valid frame.
     let next = frame(id, Lsn(after.0 + 0x1000), b"I\0\0\x40");
     let bytes = match stage {
         0 => Bytes::from_static(b"\xfe\xff\xff\x7fnot a frame at all"),
@@ -68,13 +68,13 @@ async fn serve(id: SpoolId, stage: usize, mut stream: PeerStream) -> std::io::Re
             *flipped.last_mut().unwrap() ^= 1;
             flipped.into()
         }
-        // A truncate of nothing is a message like any other.
+        // A truncate of no tables is a valid message.
         2 => frame(id, after, b"T\0\0\0\0\0"),
         _ => next,
     };
     stream.io.write_all(&bytes).await?;
     stream.io.flush().await?;
-    // Until the other side has had enough.
+    // Until the other side disconnects.
     while stream.io.read_u8().await.is_ok() {}
     Ok(())
 }
@@ -119,7 +119,7 @@ impl Impostor {
         Self { who, peers, stage, stop, running }
     }
 
-    /// What it asks of node 1 in garbage is an error for it, and nothing more.
+    /// A malformed request to node 1 returns an error and has no other effect.
     async fn asks(&self) {
         for service in ["replication.guard", "replication.verify", "replication.row"] {
             let garbage = Bytes::from_static(b"\xff{garbage");
@@ -132,7 +132,7 @@ impl Impostor {
         assert!(matches!(ended, Ok(Err(_))), "{ended:?}");
     }
 
-    /// What nobody can have is not taken for an acknowledgement.
+    /// An impossible position is not accepted as an acknowledgement.
     async fn acknowledges(&self, one: &Node) {
         let mut asking = self.peers.open(number(1), "spool").await.unwrap();
         let (life, after) = (self.who.incarnation.0, u64::MAX >> 1);
@@ -157,7 +157,7 @@ async fn garbage_from_a_peer_is_refused_and_stops_no_other_stream() {
     let [one, two, three] = [1, 2, 3].map(|node| cluster.node(node));
     one.sql("create table despite (id int primary key)").await;
     cluster.all_show("select count(*) from despite", &["0"]).await;
-    // Nobody else is there to be asked for what node 3 sends.
+    // No other node is available to relay the transactions of node 3.
     two.stop();
     three.stop();
     let impostor = Impostor::start(&cluster);
@@ -171,7 +171,7 @@ async fn garbage_from_a_peer_is_refused_and_stops_no_other_stream() {
         })
         .await;
     }
-    // Everybody else goes on meanwhile, in both directions.
+    // All other nodes keep replicating meanwhile, in both directions.
     two.start();
     for id in 1..=3 {
         one.sql(&format!("insert into despite values ({id})")).await;
@@ -187,7 +187,7 @@ async fn garbage_from_a_peer_is_refused_and_stops_no_other_stream() {
     .await;
     impostor.acknowledges(one).await;
 
-    // The real one comes back: nothing of the garbage is anywhere.
+    // The real node 3 returns, and no node has any of the garbage.
     impostor.stop.cancel();
     impostor.running.await.unwrap().unwrap();
     three.start();

@@ -1,5 +1,5 @@
-//! What one node could not apply in its turn, and applies later, counts as if it had come in time: also when the other
-//! nodes have long forgotten what it met.
+//! A change that a node could not apply in order and applies later is resolved as if it had arrived in time, even if
+//! the other nodes have long since pruned the writes that it conflicts with.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use synapsedb_dev::{Cluster, eventually};
 use super::{cluster, only_here, retry_all};
 use crate::NOTICED;
 
-/// How long a node that forgets what all have seen may take to do it, four times over.
+/// Four times as long as a node may take to prune the writes that all nodes have seen.
 pub(crate) const FORGETTING: Duration = Duration::from_secs(1);
 
-/// All nodes write into a table of ids and see each other's writes, twice, so that everybody has seen everything
-/// before; then it is forgotten where nothing holds it.
+/// All nodes write into a table of IDs and see each other's writes, twice, so that every node has seen all earlier
+/// writes. These are then pruned wherever nothing retains them.
 pub(crate) async fn everything_was_seen(cluster: &Cluster, table: &str) {
     for round in 1..=2 {
         for node in cluster.nodes() {
@@ -61,7 +61,7 @@ const MEND: &str = "
     alter table late_sum disable trigger late_refuse";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_set_aside_counts_as_if_it_had_come_in_time() {
+async fn retried_changes_are_resolved_as_if_they_had_been_applied_on_time() {
     let (cluster, _turn) = cluster().await;
     let [one, two] = [1, 2].map(|number| cluster.node(number));
     for node in cluster.nodes() {
@@ -88,14 +88,14 @@ async fn what_was_set_aside_counts_as_if_it_had_come_in_time() {
     crate::conflicts::concurrently(
         &cluster,
         &[
-            // The later write stays where nobody remembers, the larger one where the function decides.
+            // Without history the later write wins; where the function decides, the larger value wins.
             (2, "update late_merge set v = 'two'"),
             (1, "update late_merge set v = 'one'"),
-            // A concurrent update adds up with it; a later one of its origin has it in its row.
+            // A concurrent update is added to it; a later update of its origin already includes it.
             (2, "update late_sum set n = n + 5"),
             (3, "update late_sum set n = n + 100 where id = 2"),
             (2, "update late_sum set n = n + 1 where id = 1"),
-            // What its origin did to the row afterwards stays done.
+            // Its origin's later changes of the row remain in effect.
             (2, "update late_plain set v = 'refused' where id = 1"),
             (2, "update late_plain set v = 'new' where id = 1"),
             (2, "insert into late_plain values (2, 'refused')"),

@@ -1,12 +1,12 @@
-//! A slot that was dropped behind the agent's back, and WAL that was removed: said at once, and what was not sent yet
-//! reaches the others before the node is given new data.
+//! A slot that was dropped without the agent's knowledge, and WAL that was removed: both are reported immediately, and
+//! the unsent changes reach the other nodes before the node is reseeded.
 
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use super::not_ready;
 use crate::{NOTICED, cluster};
 
-/// Drops the slot of a node while its agent stands still; what is committed then is in no stream.
+/// Drops the slot of a node while its agent is paused; later commits are in no stream.
 async fn drop_slot(node: &Node) {
     let server = node.agent_server();
     let drop = "select pg_terminate_backend(active_pid) from pg_replication_slots where active_pid is not null;
@@ -18,7 +18,7 @@ async fn drop_slot(node: &Node) {
     .await;
 }
 
-/// Fills WAL until the slot of a node, whose agent stands still, has lost what it needs.
+/// Generates WAL until the slot of a node whose agent is paused has lost the WAL that it needs.
 async fn lose_wal(node: &Node) {
     let server = node.agent_server();
     server.sql("alter system set max_slot_wal_keep_size = '1MB'").await;
@@ -34,7 +34,7 @@ async fn lose_wal(node: &Node) {
     server.sql("select pg_reload_conf()").await;
 }
 
-/// What only this node has reaches the others, then it is given new data.
+/// Copies the rows that only this node has to the other nodes, and then reseeds the node.
 async fn rescue_and_reseed(cluster: &Cluster, node: &Node, source: u16) {
     let number = node.number().to_string();
     cluster.command(&["verify", "unsent", "--repair", "--from", &number, "--yes"]);
@@ -46,7 +46,7 @@ async fn rescue_and_reseed(cluster: &Cluster, node: &Node, source: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_slot_or_lost_wal_is_said_and_what_was_not_sent_is_rescued() {
+async fn a_lost_slot_or_lost_wal_is_reported_and_unsent_changes_are_recovered() {
     let cluster = cluster(3).await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));
     one.sql("create table unsent (id int primary key, v text)").await;
@@ -69,7 +69,7 @@ async fn a_lost_slot_or_lost_wal_is_said_and_what_was_not_sent_is_rescued() {
         }
     })
     .await;
-    // The others go on, and it still receives.
+    // The other nodes continue, and this node still receives their changes.
     three.sql("insert into unsent values (31, 'three')").await;
     for node in [one, two] {
         eventually("the row of node 3 is here", NOTICED, async || {

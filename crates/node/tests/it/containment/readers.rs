@@ -1,4 +1,4 @@
-//! A reader on a replica gives way when writers wait for that node, and otherwise delays only its own database.
+//! A reader on a replica yields when writers wait for that node, and otherwise delays only its own database.
 
 use std::process::{Child, Command, Stdio};
 
@@ -36,7 +36,7 @@ impl Dump {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_give_way_to_a_drain_which_still_finds_their_nodes_writes() {
+async fn readers_yield_to_a_drain_which_still_detects_the_writes_of_their_node() {
     let bank = Bank::start(3, |_| {}).await;
     let [a, _, c] = roles(&bank).await;
     let endpoint = bank.endpoint(a);
@@ -65,7 +65,7 @@ async fn readers_give_way_to_a_drain_which_still_finds_their_nodes_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dump_gives_way_to_commits_and_databases_that_wait_for_its_node() {
+async fn dump_yields_to_commits_and_databases_that_wait_for_its_node() {
     let bank = Bank::start(2, |_| {}).await;
     let primary = bank.primary(bank.node(1)).await;
     let (endpoint, replica) = (bank.endpoint(primary), bank.others(primary)[0]);

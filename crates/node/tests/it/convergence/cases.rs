@@ -1,15 +1,15 @@
-//! The cases of the convergence matrix: what is written while nobody hears of anybody, and what must be left.
+//! The cases of the convergence matrix: the writes made while the nodes cannot see each other, and the expected rows.
 
 /// Concurrent writes, in the order of their commits. `$k` is another number in every round.
 pub(super) struct Case {
     pub(super) name: &'static str,
     /// What all nodes have before.
     pub(super) before: &'static str,
-    /// On which node what is written while nobody hears of anybody.
+    /// The nodes and the writes that they make while they cannot see each other.
     pub(super) writes: &'static [(u16, &'static str)],
-    /// What is asked in the end.
+    /// The final query.
     pub(super) query: &'static str,
-    /// The rows of it, with `$k` as in the rest.
+    /// The expected rows, with `$k` as in the other fields.
     pub(super) expected: &'static [&'static str],
 }
 

@@ -16,7 +16,7 @@ const CONNECTIONS: u32 = 8;
 const STATEMENTS: usize = 4;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sqlx() {
+async fn sqlx_works_through_the_router() {
     let cluster = routed().await;
     let mut changed = Vec::new();
     for way in [Way::Direct, Way::Read, Way::Write, Way::Split] {
@@ -32,7 +32,7 @@ async fn sqlx() {
         changed.push(schema_changed(&pool).await);
         pool.close().await;
     }
-    // sqlx keeps a statement whose result has changed, so its user sees what PostgreSQL says of it.
+    // sqlx keeps a statement whose result has changed, so its user sees PostgreSQL's error.
     assert!(changed[0].contains(&"0A000".to_owned()), "{:?}", changed[0]);
     for endpoint in &changed[1..] {
         assert_eq!(endpoint, &changed[0], "an endpoint and a direct connection differ");
@@ -54,12 +54,12 @@ async fn pool(server: &Server) -> PgPool {
     pool.connect_with(options).await.unwrap()
 }
 
-/// All connections at once, with more statements than fit in a connection's cache.
+/// All connections run concurrently, with more statements than fit in a connection's cache.
 async fn prepared(pool: &PgPool) {
     let workers = (0..CONNECTIONS).map(async |_| {
         let mut connection = pool.acquire().await.unwrap();
         for n in 0..60 {
-            // Each statement is asked twice: prepared, then by its name.
+            // Each statement runs twice: first it is prepared, then it is executed by name.
             let more = n / 2 % 6;
             let sql = AssertSqlSafe(format!("select $1 + {more} from items where id = $2"));
             let query = sqlx::query_scalar::<_, i32>(sql).bind(n).bind(1);
@@ -105,7 +105,7 @@ async fn copied(pool: &PgPool) {
     assert_eq!(blocks.concat(), text.as_bytes());
 }
 
-/// Queries on all connections are given up in their middle, one of them in a transaction.
+/// Queries on all connections are abandoned midway, one of them in a transaction.
 async fn dropped(pool: &PgPool) {
     let given_up = Duration::from_millis(100);
     let workers = (0..CONNECTIONS).map(async |n| {
@@ -152,7 +152,7 @@ async fn unique(pool: &PgPool) {
     assert_eq!((error.table(), error.constraint()), (Some("items"), Some("items_pkey")));
 }
 
-/// What each of all connections is told by statements in its cache before and after a change of their table.
+/// The responses to each connection's cached statements before and after a change of their table.
 async fn schema_changed(pool: &PgPool) -> Vec<String> {
     let mut connections = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -167,7 +167,7 @@ async fn schema_changed(pool: &PgPool) -> Vec<String> {
         }
         for connection in &mut connections {
             told.extend(answers(connection).await);
-            // What helps a user of sqlx: prepare all again.
+            // The remedy for a user of sqlx: prepare all statements again.
             connection.clear_cached_statements().await.unwrap();
             told.extend(answers(connection).await);
         }

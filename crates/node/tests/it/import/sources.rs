@@ -84,7 +84,7 @@ async fn checks_report_what_would_be_lost_and_the_source_stays_writable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn generated_schemas_move_in_without_a_superuser_despite_timeouts() {
+async fn generated_schemas_are_imported_without_a_superuser_despite_timeouts() {
     let Some(cluster) = cluster_on_18(2, failover::tolerate_silence).await else { return };
     failover::make_primary(&cluster, 1).await;
     let mut sources = vec![postgresql_18().unwrap(), programs(None).unwrap()];

@@ -282,5 +282,7 @@ async fn rewritten_table_is_verified_before_the_next_pass_which_survives_a_resta
     assert_eq!(b.value("select total from prices").await, "2");
     bank.nodes().iter().for_each(|node| node.kill_agent());
     bank.nodes().iter().for_each(|node| node.start());
-    await_status(&bank, "s ago; last difference: public.prices").await;
+    // The pass can have skipped a table that was being created, which the line names in between.
+    await_status(&bank, "last full pass").await;
+    await_status(&bank, "; last difference: public.prices").await;
 }

@@ -1,4 +1,4 @@
-//! Clients that write rows with keys of their own in every way there is, and what each of them was told.
+//! Clients that write rows with their own keys in every supported way, and the outcomes that each client received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,15 +30,15 @@ pub enum Way {
     Query,
 }
 
-/// What a client was told of one write.
+/// The outcome that a client received for one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Told {
     Committed,
-    /// 40001, be it in answer to the COMMIT or ahead of it.
+    /// 40001, either in response to the COMMIT or before it.
     NotApplied,
-    /// 08007, and that it took effect.
+    /// 08007, with the information that the write took effect.
     TookEffect,
-    /// 08007, and no more.
+    /// 08007, without further information.
     Unknown,
     /// The connection was lost.
     Lost,
@@ -54,7 +54,7 @@ impl Told {
     }
 }
 
-/// Writers at work.
+/// Running writers.
 pub struct Load {
     stop: Arc<AtomicBool>,
     writers: Vec<JoinHandle<(Way, BTreeMap<i64, Told>)>>,
@@ -72,7 +72,7 @@ impl Load {
         Self { stop, writers }
     }
 
-    /// Lets each end its write.
+    /// Lets each writer finish its write.
     pub async fn finish(self) -> Record {
         self.stop.store(true, Ordering::Relaxed);
         let mut record = Record::default();
@@ -84,11 +84,11 @@ impl Load {
     }
 }
 
-/// What was told of every key.
+/// The reported outcome for every key.
 #[derive(Default)]
 pub struct Record(BTreeMap<i64, (Way, Told)>);
 
-/// How often what was told, by way.
+/// The number of each reported outcome, by way of writing.
 pub struct Counts(BTreeMap<(Way, Told), usize>);
 
 impl fmt::Display for Counts {
@@ -101,10 +101,10 @@ impl fmt::Display for Counts {
 }
 
 impl Record {
-    /// Compares it with the keys that are in the table.
+    /// Compares the reported outcomes with the keys in the table.
     ///
     /// # Panics
-    /// When a client was told what is not true.
+    /// When a client received a wrong outcome.
     pub fn compare(&self, rows: &[String]) -> Counts {
         let rows: BTreeSet<i64> = rows.iter().map(|row| row.parse().unwrap()).collect();
         let mut counts = BTreeMap::new();
@@ -235,7 +235,7 @@ async fn by_batches(
         } else if wire.status == b'E' {
             wire.query("rollback").await;
         }
-        // A server that crashes says so to all its sessions.
+        // A server that crashes reports that to all its sessions.
         said.retain(|line| !line.starts_with("N "));
         let error = said.iter().find(|line| line.starts_with("E "));
         let outcome = match error {

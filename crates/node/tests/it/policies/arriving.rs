@@ -1,5 +1,5 @@
-//! Rows that take long to arrive, while everybody writes on them and agents are killed: what is decided upon and what
-//! is there then often differ.
+//! Rows that are applied slowly, while all nodes write to them and agents are killed. The row on which a resolution is
+//! based then often differs from the stored row.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::cluster;
 use crate::bad_input::only_here;
 
-/// Tables and their policies. Of two rows the larger one stays; beside a delete a row stays or goes by its number.
+/// Tables and their policies. The larger of two rows wins; against a delete, a row's number decides.
 const TABLES: [(&str, &str); 5] = [
     ("arriving_first", "first_write_wins"),
     ("arriving_origin", "origin_wins(2)"),
@@ -31,11 +31,11 @@ const FUNCTIONS: &str = "
         return new;
     end $$";
 
-/// For how long everybody writes on each table.
+/// How long all nodes write to each table.
 const TURMOIL: Duration = Duration::from_secs(3);
 
-/// How many rows are written at a time, and for how long: a row whose last write was not counted is not mended by a
-/// later one.
+/// How many rows are written at a time, and for how long, so that a later write cannot repair a row whose last write
+/// was missed.
 const ROWS: u64 = 1;
 const ROWS_MS: u64 = 80;
 
@@ -59,7 +59,7 @@ async fn write(server: Server, table: &str, seed: u64, over: Arc<AtomicBool>) {
     }
 }
 
-/// The turmoil until an agent is killed, while it is down, and behind it.
+/// The durations of the load before an agent is killed, while it is down, and afterwards.
 fn parts(random: &mut StdRng) -> [Duration; 3] {
     let before = TURMOIL.mul_f64(random.random_range(0.2..0.7));
     let down = Duration::from_millis(random.random_range(0..500));
@@ -67,7 +67,7 @@ fn parts(random: &mut StdRng) -> [Duration; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_agree_where_rows_take_long_to_arrive() {
+async fn all_nodes_converge_when_rows_are_applied_slowly() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql(FUNCTIONS).await;
     let seed: u64 = synapsedb_dev::seed();
@@ -89,7 +89,7 @@ async fn all_nodes_agree_where_rows_take_long_to_arrive() {
             let (seed, over) = (seed ^ number as u64, over.clone());
             writers.spawn(async move { write(server, name, seed, over).await });
         }
-        // One of the three begins again, with what its spools tell.
+        // One of the three agents restarts, and recovers its state from its spools.
         let [killed_at, down_for, rest] = parts(&mut random);
         tokio::time::sleep(killed_at).await;
         let killed = cluster.node(random.random_range(1..=3));

@@ -1,4 +1,4 @@
-//! Policies that change while nodes write: the newest that any writer of a row had seen settles it, everywhere alike.
+//! Policies that change during writes: every node resolves a row by the newest policy that any writer had seen.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use super::{cluster, table};
 use crate::conflicts::concurrently;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_had_seen_the_new_policy_goes_first() {
+async fn a_write_made_under_the_new_policy_takes_precedence() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "turned", "v text", "last_write_wins").await;
     cluster.node(1).sql("insert into turned select i, '-' from generate_series(1, 4) i").await;
@@ -25,7 +25,7 @@ async fn who_had_seen_the_new_policy_goes_first() {
             (1, "select synapsedb.set_policy('turned', 'first_write_wins')"),
             (1, "update turned set v = 'one' where id in (1, 3, 4)"),
             (1, "insert into turned values (5, 'one')"),
-            // The latest of all, but who wrote it knew no policy.
+            // The latest write of all, but its writer had not seen the policy.
             (3, "update turned set v = 'three' where id <= 2"),
             (3, "delete from turned where id = 3"),
             (3, "insert into turned values (5, 'three')"),
@@ -38,7 +38,7 @@ async fn who_had_seen_the_new_policy_goes_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_without_a_policy_again_is_settled_by_who_knew() {
+async fn a_write_made_after_the_policy_was_removed_takes_precedence() {
     let (cluster, _turn) = cluster().await;
     table(&cluster, "returned", "a text, b text", "merge_columns").await;
     cluster
@@ -58,7 +58,7 @@ async fn a_table_without_a_policy_again_is_settled_by_who_knew() {
     .await;
     let expected = ["1|one|-", "2|two|three", "3|two|-"];
     cluster.all_show("select id, a, b from returned order by id", &expected).await;
-    // Behind it the latest write wins again.
+    // Afterwards, the latest write wins again.
     concurrently(
         &cluster,
         &[
@@ -83,12 +83,12 @@ const POLICIES: [&str; 6] = [
     "function(public.greater)",
 ];
 
-/// How many rows are written at a time, and for how long: a row whose last write was concurrent with a change of the
-/// policy is not mended by a later one.
+/// How many rows are written at a time, and for how long, so that a later write cannot repair a row whose last write
+/// was concurrent with a change of the policy.
 const ROWS: u64 = 4;
 const ROWS_MS: u64 = 400;
 
-/// Writes on a few rows, always other ones, until it is over.
+/// Writes to a few rows at a time, moving on to new rows, until it is stopped.
 async fn write(server: synapsedb_dev::client::Server, seed: u64, over: Arc<AtomicBool>) {
     let mut random = StdRng::seed_from_u64(seed);
     let session = server.session().await;
@@ -105,20 +105,20 @@ async fn write(server: synapsedb_dev::client::Server, seed: u64, over: Arc<Atomi
             2..=4 => format!("update unruly set n = n + {value} where id = {id}"),
             _ => format!("update unruly set v = 'v{value}' where id = {id}"),
         };
-        // A policy's own DDL may be in its way.
+        // The DDL of a policy change may block the write.
         let _ = session.rows(&sql).await;
         tokio::time::sleep(Duration::from_millis(random.random_range(5..60))).await;
     }
 }
 
-/// Changes the policy again and again, now here, now there, and holds agents back, or ends them, so that nodes know
-/// different ones.
+/// Repeatedly changes the policy on different nodes, and pauses or kills agents, so that the nodes know different
+/// policies.
 async fn turn(cluster: &Cluster, random: &mut StdRng) {
     let nodes: Vec<&Node> = cluster.nodes().iter().collect();
     let begun = std::time::Instant::now();
     while begun.elapsed() < TURMOIL {
         let [held, setter, other] = [0; 3].map(|_| nodes[random.random_range(0..nodes.len())]);
-        // One in four begins again, with what its spools tell.
+        // One agent in four restarts, and recovers its state from its spools.
         let restarts = random.random_range(0..4) == 0;
         if restarts {
             held.kill_agent();
@@ -127,7 +127,7 @@ async fn turn(cluster: &Cluster, random: &mut StdRng) {
         }
         for node in [setter, other] {
             let policy = POLICIES[random.random_range(0..POLICIES.len())];
-            // What the agent that is held was about to apply holds locks.
+            // The transactions that the paused agent was about to apply hold locks.
             let sql = format!(
                 "set lock_timeout = '200ms'; select synapsedb.set_policy('unruly', '{policy}')"
             );
@@ -144,7 +144,7 @@ async fn turn(cluster: &Cluster, random: &mut StdRng) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_agree_while_everybody_writes_and_changes_the_policy() {
+async fn all_nodes_converge_under_concurrent_writes_and_policy_changes() {
     let (cluster, _turn) = cluster().await;
     cluster
         .node(1)

@@ -1,4 +1,4 @@
-//! What a local session does after a remote write was decided upon, and before that has its place, counts too.
+//! A local write also counts if it occurs after a remote write was resolved but before that write is applied.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::bad_input::late::{FORGETTING, everything_was_seen};
 use crate::bad_input::{only_here, retry_all};
 use crate::conflicts::concurrently;
 
-/// Rows of two writers become the larger one; a delete wins over some rows, and loses to the others.
+/// Of two writers' rows, the larger wins; a delete wins over some rows, and loses to the others.
 const SET_UP: &str = "
     create table windowed (id int primary key, v text);
     create table windowed_seen (id serial primary key);
@@ -21,7 +21,7 @@ const SET_UP: &str = "
     insert into windowed values (1, 'old'), (3, 'old'), (11, 'old'), (31, 'old');
     select synapsedb.set_policy('windowed', 'function(public.window_merge)')";
 
-/// What applies rows from others waits before each insert until the key is free.
+/// Makes apply workers wait before each insert until the advisory lock is free.
 const WAIT: &str = "
     create function window_wait() returns trigger language plpgsql as
         $$ begin perform pg_advisory_xact_lock(7077); return new; end $$;
@@ -43,7 +43,7 @@ async fn waits(node: &Node) {
     eventually("an applier waits", NOTICED, async || node.shows(blocked, &["1"]).await).await;
 }
 
-/// Appliers of node 1 wait before each insert while this is held.
+/// The apply workers of node 1 wait before each insert while this is held.
 struct Hold {
     holder: Session,
 }
@@ -59,7 +59,7 @@ impl Hold {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_while_a_remote_row_is_on_its_way_counts() {
+async fn local_writes_made_while_a_remote_row_is_in_flight_take_part_in_resolution() {
     let (cluster, _turn) = cluster().await;
     let here = cluster.node(1);
     here.sql(SET_UP).await;
@@ -85,7 +85,7 @@ async fn what_is_written_while_a_remote_row_is_on_its_way_counts() {
     cluster.assert_equal_rows().await;
 }
 
-/// The place was free by a delete that is known, and is taken meanwhile.
+/// A key that a known delete had freed is taken meanwhile.
 async fn a_place_is_taken(cluster: &Cluster, hold: &Hold) {
     hold.on().await;
     concurrently(
@@ -112,13 +112,13 @@ async fn is_taken_and_left(cluster: &Cluster, hold: &Hold, id: u32) {
     hold.off().await;
 }
 
-/// The place was never anybody's, is taken, and is left again.
+/// A key that was never used is taken and freed again.
 async fn a_place_is_taken_and_left(cluster: &Cluster, hold: &Hold) {
     is_taken_and_left(cluster, hold, 2).await;
     cluster.all_show("select count(*) from windowed where id = 2", &["0"]).await;
 }
 
-/// It is decided that nothing is left in a place, and that waits to be committed.
+/// The resolution leaves no row under a key, and waits to be committed.
 async fn none_was_left(cluster: &Cluster, hold: &Hold, id: u32) {
     let here = cluster.node(1);
     hold.on().await;
@@ -129,7 +129,7 @@ async fn none_was_left(cluster: &Cluster, hold: &Hold, id: u32) {
     waits(here).await;
 }
 
-/// It is decided that nothing is left in a place, and before that is committed something is there.
+/// The resolution leaves no row under a key, and a row appears there before the resolution is committed.
 async fn is_taken_where_none_was_left(cluster: &Cluster, hold: &Hold, id: u32) {
     none_was_left(cluster, hold, id).await;
     cluster.node(1).sql(&format!("insert into windowed values ({id}, 'a')")).await;
@@ -141,8 +141,8 @@ async fn a_place_is_taken_where_none_was_left(cluster: &Cluster, hold: &Hold) {
     cluster.all_show("select v from windowed where id in (3, 4) order by id", &["b", "d"]).await;
 }
 
-/// A row of node 2 has been found to meet nothing, and waits for its place, when a delete of node 3 comes that had not
-/// seen it, and wins.
+/// A row of node 2 has been found free of conflicts and waits to be inserted, when a concurrent delete of node 3
+/// arrives and wins.
 async fn a_row_is_on_its_way_when_its_delete_comes(cluster: &Cluster, hold: &Hold) {
     let [here, second, third] = [1, 2, 3].map(|number| cluster.node(number));
     hold.on().await;
@@ -161,7 +161,7 @@ async fn a_row_is_on_its_way_when_its_delete_comes(cluster: &Cluster, hold: &Hol
     cluster.all_show(seen, &["0"]).await;
 }
 
-/// All nodes have seen the remote write long before the local one, which had not, is decoded.
+/// All nodes have seen the remote write long before the concurrent local write is decoded.
 async fn what_is_decoded_late_meets_what_all_have_seen(cluster: &Cluster, hold: &Hold) {
     let here = cluster.node(1);
     none_was_left(cluster, hold, 11).await;
@@ -170,7 +170,7 @@ async fn what_is_decoded_late_meets_what_all_have_seen(cluster: &Cluster, hold: 
     hold.off().await;
     let rows = "select v from windowed where id in (11, 12) order by id";
     eventually("it is applied", NOTICED, async || here.shows(rows, &["a", "d"]).await).await;
-    // Every node but this one says that it has seen it.
+    // Every other node reports that it has seen the write.
     for round in 1..=2 {
         for number in [2, 3] {
             cluster.node(number).sql("insert into windowed_seen default values").await;
@@ -185,14 +185,14 @@ async fn what_is_decoded_late_meets_what_all_have_seen(cluster: &Cluster, hold: 
     cluster.all_show("select count(*) from windowed_seen", &["0"]).await;
 }
 
-/// What a node says that forgets what is still to be decided upon.
+/// The message of a node that prunes writes that still have to be resolved.
 const FORGOTTEN: &str = "pruning the conflict history although";
 
 /// Whether the function is one that cannot decide.
 const IS_BROKEN: &str =
     "select count(*) from pg_proc where proname = 'window_merge' and prosrc like '%no merge%'";
 
-/// A row of node 2 and a later delete of node 1 that nobody can decide upon.
+/// A row of node 2 and a later delete of node 1 whose conflict no node can resolve.
 async fn cannot_be_decided(cluster: &Cluster, hold: &Hold, id: u32) {
     let here = cluster.node(1);
     here.sql(BREAK).await;
@@ -215,7 +215,7 @@ async fn cannot_be_decided(cluster: &Cluster, hold: &Hold, id: u32) {
     .await;
 }
 
-/// The function decides again, and does it upon what waits in quarantine.
+/// The function works again, and resolves the quarantined changes.
 async fn is_mended(cluster: &Cluster) {
     cluster.node(1).sql(MEND).await;
     cluster.all_show(IS_BROKEN, &["0"]).await;
@@ -224,14 +224,14 @@ async fn is_mended(cluster: &Cluster) {
     }
 }
 
-/// What cannot be decided waits in quarantine on every node, also where it was written.
+/// A change that cannot be resolved is quarantined on every node, including its origin.
 async fn what_cannot_be_decided_is_set_aside(cluster: &Cluster, hold: &Hold) {
     cannot_be_decided(cluster, hold, 5).await;
     is_mended(cluster).await;
     cluster.all_show("select count(*) from windowed where id = 5", &["0"]).await;
 }
 
-/// What waits in the quarantine of its own node is forgotten there before it is tried again.
+/// A change that is quarantined on its own origin is pruned from the history there before it is retried.
 async fn what_is_forgotten_goes_by_the_time(cluster: &Cluster) {
     let here = cluster.node(1);
     here.stop();
@@ -248,7 +248,7 @@ async fn what_is_forgotten_goes_by_the_time(cluster: &Cluster) {
     is_mended(cluster).await;
     cluster.all_show("select count(*) from windowed where id = 8", &["0"]).await;
 
-    // Nobody's lock keeps a node from forgetting for ever.
+    // No lock keeps a node from pruning forever.
     here.sql("insert into windowed values (9, 'old')").await;
     cluster.all_show("select v from windowed where id = 9", &["old"]).await;
     is_taken_where_none_was_left(cluster, &hold, 9).await;
@@ -268,7 +268,7 @@ async fn what_is_forgotten_goes_by_the_time(cluster: &Cluster) {
     cluster.all_show("select count(*) from windowed where id = 9", &["0"]).await;
 }
 
-/// The agent is killed before it could look at the place: the row is locked.
+/// The agent is killed before it can recheck the row, which is locked.
 async fn an_agent_is_killed_before(cluster: &Cluster, hold: &Hold) {
     let here = cluster.node(1);
     here.sql("insert into windowed values (6, 'old')").await;
@@ -288,15 +288,15 @@ async fn an_agent_is_killed_before(cluster: &Cluster, hold: &Hold) {
     cluster.all_show("select v from windowed where id = 6", &["b"]).await;
 }
 
-/// Node 1 has deleted row `id`, which is not decoded; node 3 has made one unseen, node 2 has deleted that and made
-/// another. Whether node 1 has applied all of this: where it looks closely, it waits for the decoding, which stands
-/// still.
+/// Node 1 has deleted row `id`, which is not decoded yet. Node 3 has concurrently inserted the row, and node 2 has
+/// deleted it and inserted another. Returns whether node 1 has applied all of this: a detailed check waits for the
+/// decoding, which is paused.
 async fn is_deleted_by_two(cluster: &Cluster, hold: &Hold, id: u32) -> bool {
     let (here, there) = (cluster.node(1), format!("select v from windowed where id = {id}"));
     hold.on().await;
     cluster.node(3).sql(&format!("insert into windowed values ({id}, 'b')")).await;
     waits(here).await;
-    // Everybody knows that the next write on the row of node 3 is later than this.
+    // All nodes know that the next write on the row of node 3 is later than this write.
     let next = id + 1;
     here.sql(&format!("insert into windowed values ({next}, 'd')")).await;
     let seen = format!("select v from windowed where id = {next}");
@@ -312,7 +312,7 @@ async fn is_deleted_by_two(cluster: &Cluster, hold: &Hold, id: u32) -> bool {
     try_eventually(Duration::from_secs(2), applied).await.is_ok()
 }
 
-/// The same where a later delete of another node is remembered beside the local one.
+/// The same, with a later delete of another node retained in addition to the local delete.
 async fn an_agent_is_killed_before_it_has_looked_at_a_delete(cluster: &Cluster, hold: &Hold) {
     let here = cluster.node(1);
     let mut id = 13;

@@ -153,7 +153,7 @@ async fn only_ddl_that_can_attach_code_waits_for_the_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_of_such_types_are_applied_individually_and_in_conflicts() {
+async fn rows_with_user_defined_types_are_applied_individually_and_in_conflicts() {
     let (cluster, _turn) = cluster().await;
     let schema = "
         create schema single; create type single.state as enum ('a', 'b', 'c');

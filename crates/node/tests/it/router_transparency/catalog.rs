@@ -1,4 +1,4 @@
-//! Databases and roles that go while a pool has connections, and cancel requests.
+//! Databases and roles that are dropped while a pool has connections, and cancel requests.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn a_database_can_be_dropped_when_its_clients_have_left() {
     cluster.node(1).agent_server().sql("alter role synapsedb createdb").await;
     let mut owner = cluster.write_endpoint();
     owner.sql("drop database dropped").await;
-    // And made again: nobody gets a connection to the old one.
+    // After the database is re-created, no client gets a connection to the old database.
     owner.sql("create database dropped").await;
     owner.database = "dropped".to_owned();
     assert_eq!(owner.rows("select to_regclass('items') is null").await, ["t"]);
@@ -32,7 +32,7 @@ async fn a_database_can_be_dropped_on_the_server_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_role_is_gone_at_once() {
+async fn a_dropped_role_is_rejected_immediately() {
     let cluster = routed().await;
     let mut server = database(&cluster, "roles", Way::Write).await;
     let agent = cluster.node(1).agent_server();
@@ -42,7 +42,7 @@ async fn a_dropped_role_is_gone_at_once() {
     agent.sql("drop role leaving").await;
     let refused = Wire::login(&server, &[]).await.1;
     assert!(refused[0].contains("C=28P01"), "{refused:?}");
-    // One of the same name is another one.
+    // A new role of the same name is a different role.
     agent.sql("create role leaving login password 'second'").await;
     let refused = Wire::login(&server, &[]).await.1;
     assert!(refused[0].contains("C=28P01"), "{refused:?}");
@@ -59,12 +59,12 @@ async fn a_dropped_role_is_gone_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancel_request_reaches_the_statement_that_runs_and_no_other() {
+async fn a_cancel_request_affects_only_the_running_statement_of_its_client() {
     let cluster = routed().await;
     let server = database(&cluster, "cancels", Way::Write).await;
     let (mut one, _) = Wire::login(&server, &[]).await;
     let (mut two, _) = Wire::login(&server, &[]).await;
-    // Both have been on both connections.
+    // Both clients have used both connections.
     for _ in 0..4 {
         one.query("select 1").await;
         two.query("select 2").await;
@@ -74,7 +74,7 @@ async fn a_cancel_request_reaches_the_statement_that_runs_and_no_other() {
     let running = async { two.query("select pg_sleep(1), 'not cancelled'").await };
     let asked = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        // Nobody's statement: that client has none.
+        // These requests cancel nothing, because that client has no running statement.
         cancel(server.port, one.pid, &one.key).await;
     };
     let (said, ()) = tokio::join!(running, asked);

@@ -88,7 +88,7 @@ async fn state_other_than_tables_and_parameters_pins_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exactly_the_settings_that_a_client_has_made_follow_it() {
+async fn exactly_the_settings_that_a_client_has_changed_follow_the_client() {
     let cluster = crate::shared().await;
     let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
     let denied = client.query("do 'begin end'; set plpgsql.variable_conflict = use_column").await;

@@ -1,11 +1,11 @@
-//! What a client says and hears when it logs in.
+//! The messages that a client sends and receives when it logs in.
 
 use super::script::{q, same};
 use super::wire::Wire;
 use crate::routed::{Way, database, routed};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn startup_parameters_count() {
+async fn startup_parameters_take_effect() {
     let startup = [
         (
             "options",
@@ -46,7 +46,7 @@ async fn encodings_are_reported_as_the_server_spells_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_of_role_and_database_count() {
+async fn role_and_database_settings_take_effect() {
     let cluster = routed().await;
     let agent = cluster.node(1).agent_server();
     for way in [Way::Direct, Way::Write] {
@@ -65,14 +65,14 @@ async fn settings_of_role_and_database_count() {
         let shown = "select current_setting('work_mem'), current_setting('search_path'),
             current_setting('statement_timeout')";
         assert_eq!(server.rows(shown).await, ["6MB|of_role|8min"], "{way:?}");
-        // A new session sees the new value, whoever had the connection before.
+        // A new session sees the new value, regardless of which client had the connection before.
         agent.sql("alter role set_up set search_path = changed").await;
         assert_eq!(server.rows("show search_path").await, ["changed"], "{way:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_are_those_of_the_server() {
+async fn login_errors_match_those_of_the_server() {
     let cluster = routed().await;
     let direct = database(&cluster, "refusals", Way::Direct).await;
     let mut routed = cluster.write_endpoint();
@@ -122,7 +122,7 @@ async fn refusals_are_those_of_the_server() {
             (server.user, server.password, server.database) =
                 (user.clone(), password.clone(), name.clone());
             let mut said = Wire::login(&server, parameters).await.1;
-            // That the password was right is seen by nobody who is refused for something else.
+            // A client that is refused for another reason does not see that its password was correct.
             said.retain(|line| line != "R ok");
             answers.push(said);
         }
@@ -138,10 +138,10 @@ async fn refusals_are_those_of_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn warnings_of_the_login_are_heard() {
+async fn login_warnings_reach_the_client() {
     let cluster = routed().await;
     let direct = database(&cluster, "warned", Way::Direct).await;
-    // The server warns whoever connects to a database whose collations may sort otherwise than when it was made.
+    // The server warns every client of a database whose collations may sort differently than at its creation.
     let agent = cluster.node(1).agent_server();
     agent.sql("update pg_database set datcollversion = '0.0' where datname = 'warned'").await;
     let mut routed = cluster.write_endpoint();
@@ -149,15 +149,15 @@ async fn warnings_of_the_login_are_heard() {
     let expected = Wire::login(&direct, &[]).await.1;
     assert!(expected.iter().any(|line| line.starts_with("N S=WARNING")), "{expected:?}");
     for _ in 0..3 {
-        // The first login of a pool, and those that find connections there.
+        // The first login of a pool, and later logins that find existing connections.
         let (mut wire, found) = Wire::login(&routed, &[]).await;
         assert_eq!(found, expected);
         wire.query("select 1").await;
     }
 }
 
-/// What answers a startup packet of this version, up to the request for a password or the end; not where in its source
-/// a server has found an error.
+/// The response to a startup packet of this version, up to the password request or the end of the connection. It omits
+/// the source location of an error.
 async fn begun(port: u16, version: u32, options: &[u8]) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -167,7 +167,7 @@ async fn begun(port: u16, version: u32, options: &[u8]) -> String {
     packet.extend_from_slice(&parameters);
     stream.write_all(&packet).await.unwrap();
     let mut answer = Vec::new();
-    // The answer may come in several packets; after an error the connection ends.
+    // The response may arrive in several packets; after an error the connection ends.
     while !answer.ends_with(b"SCRAM-SHA-256\0\0") && stream.read_buf(&mut answer).await.unwrap() > 0
     {
     }
@@ -181,7 +181,7 @@ async fn protocol_versions_are_negotiated() {
     let (direct, routed) = (cluster.node(1).server(), cluster.write_endpoint());
     let newest: u32 = direct.value("show server_version_num").await.parse().unwrap();
     let unknown = b"_pq_.what\x001\0_pq_.else\x002\0";
-    // The version that is spoken, and the options that nobody knows; nothing when all is as asked for.
+    // The negotiated version and the unknown options; nothing if the request is accepted unchanged.
     let told = |minor: u8, options: &[&str]| {
         let names: String = options.iter().map(|name| format!("{name}\0")).collect();
         let length = char::from(12 + names.len() as u8);

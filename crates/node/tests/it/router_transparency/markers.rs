@@ -1,5 +1,5 @@
-//! Markers in front of what commits are not to be seen: in the database that is replicated, the only one in which there
-//! are any, each answer is that of a direct connection; and the WAL shows that they were there.
+//! The markers that precede commits are invisible. In the replicated database, the only one that has markers, each
+//! response equals that of a direct connection, and the WAL shows that the markers were written.
 
 use super::script::{
     Part, Step, bind, bind_to, close, describe, execute, parse, q, raw, same_in, sync, x,
@@ -44,7 +44,7 @@ fn blocks_by_query() -> Vec<Step> {
         q("end work").shows(&["C COMMIT", "Z I"]),
         q("begin; select 1"),
         q("commit").shows(&["C COMMIT", "Z I"]),
-        // None: what is rolled back, has failed or has not written.
+        // No marker for a transaction that is rolled back, has failed or has not written.
         q("begin; insert into items values (4, 'four')"),
         q("rollback").shows(&["C ROLLBACK", "Z I"]),
         q("begin; insert into items values (4, 'four')"),
@@ -54,7 +54,7 @@ fn blocks_by_query() -> Vec<Step> {
         q("commit"),
         q("begin; update items set v = v where id = -1"),
         q("commit"),
-        // One in a transaction whose COMMIT fails, and so in nothing.
+        // One marker in a transaction whose COMMIT fails, so it is not counted.
         q("begin; insert into children values (1, 77)"),
         q("commit").shows(&["Z I"]),
         q("select count(*) from children").shows(&["D 0"]),
@@ -109,7 +109,7 @@ fn outside_of_blocks() -> Vec<Step> {
         q("insert into items values (14, 'x') returning v"),
         q("insert into items values (15, 'x'), (16"),
         q("insert into children values (3, 1)"),
-        // 1: and no trigger sees a marker, by `current_query()` or else.
+        // 1 marker, which no trigger sees, through `current_query()` or otherwise.
         batches(&["insert into children values (4, 1)"]),
         q("select * from audit"),
     ]
@@ -128,7 +128,7 @@ fn names() -> Vec<Step> {
             execute("c", 0),
             sync(),
         ]),
-        // A cursor goes on where it was, up to the COMMIT: 1.
+        // A cursor continues from its position, up to the COMMIT: 1.
         q("begin"),
         x([parse("", "insert into items values (22, 'x')"), bind("", &[]), execute("", 0), sync()]),
         x([parse("", "select id from items order by id"), bind("", &[]), execute("", 2), sync()])
@@ -142,13 +142,13 @@ fn names() -> Vec<Step> {
             sync(),
         ])
         .shows(&["D 3", "s", "C COMMIT", "Z I"]),
-        // Nothing that takes the router's statements away is in the way: 2.
+        // Commands that remove the router's statements do not interfere: 2.
         q("begin; insert into items values (23, 'x')"),
         q("deallocate all"),
         q("commit").shows(&["C COMMIT"]),
         q("discard all"),
         batches(&["insert into items values (24, 'x')"]),
-        // What is sent before the answer to something earlier: 1, and none for a transaction that fails meanwhile.
+        // Messages sent before an earlier response: 1, and none for a transaction that fails meanwhile.
         q("begin; insert into items values (25, 'x')"),
         x([close(b'S', "none"), sync(), raw(b'Q', b"commit\0")])
             .shows(&["3", "Z T", "C COMMIT", "Z I"]),
@@ -178,7 +178,7 @@ fn names() -> Vec<Step> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn markers_are_not_seen() {
+async fn markers_are_invisible_to_clients() {
     let cluster = routed().await;
     let node = cluster.node(1);
     let agent = node.agent_server();

@@ -1,5 +1,5 @@
-//! Transaction pooling is not to be seen: what a session sets, makes or holds is there in its next transaction and
-//! nowhere else, and everything that a server says is said as a server says it.
+//! Transaction pooling is transparent: what a session sets, creates or holds exists in its next transaction and in no
+//! other session, and every response is the same as a server's.
 
 mod applications;
 mod catalog;

@@ -1,5 +1,5 @@
-//! The settings that are the router's own look like a server's, in both protocols; and a token that is asked for comes
-//! with each write.
+//! The router's own settings behave like a server's in both protocols, and a requested token is returned with each
+//! write.
 
 use super::script::{bind, bind_to, close, describe, execute, parse, q, sync, x};
 use super::wire::Wire;
@@ -8,7 +8,7 @@ use crate::routed::{Way, database, routed};
 const TEXT: u32 = 25;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn own_settings_by_the_extended_protocol() {
+async fn router_settings_work_over_the_extended_protocol() {
     let cluster = routed().await;
     let server = database(&cluster, "own_settings", Way::Read).await;
     let (mut wire, _) = Wire::login(&server, &[("synapsedb.consistency", "eventual")]).await;
@@ -27,7 +27,7 @@ async fn own_settings_by_the_extended_protocol() {
     let all = ["1", "t", &row, "2", &row, "D eventual", "C SELECT 1", "Z I"];
     assert_eq!(said, all, "the startup packet sets it");
 
-    // By name: prepared once, and each answer is that of its moment, also in a transaction.
+    // By name: prepared once, and each response has the current value, also in a transaction.
     let prepared =
         x([parse("shows", show), parse("sets", "set synapsedb.consistency = session"), sync()]);
     assert_eq!(prepared.on(&mut wire).await, ["1", "1", "Z I"]);
@@ -49,13 +49,13 @@ async fn own_settings_by_the_extended_protocol() {
     assert_eq!(q("commit").on(&mut wire).await, ["C COMMIT", "Z I"]);
     let gone = run("shows").on(&mut wire).await;
     assert!(gone[0].contains("C=26000") && gone[0].contains("\"shows\""), "{gone:?}");
-    // Back to what the startup packet said; by the simple protocol it is the same.
+    // Back to the value of the startup packet; the simple protocol behaves the same.
     let reset =
         x([parse("", "reset synapsedb.consistency"), bind("", &[]), execute("", 0), sync()]);
     assert_eq!(reset.on(&mut wire).await, ["1", "2", "C RESET", "Z I"]);
     assert_eq!(q(show).on(&mut wire).await, [&row, "D eventual", "C SELECT 1", "Z I"]);
 
-    // What cannot be set is an error of the statement, in a pipeline as well.
+    // An invalid setting fails the statement, also in a pipeline.
     let wrong = "set synapsedb.consistency = nonsense";
     let refused = x([
         parse("", wrong),
@@ -79,13 +79,13 @@ async fn own_settings_by_the_extended_protocol() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_reported_to_those_who_ask_before_the_server_is_ready() {
+async fn a_requested_token_is_reported_before_ready_for_query() {
     let cluster = routed().await;
     for (way, name) in [(Way::Write, "told_write"), (Way::Read, "told_read")] {
         let server = database(&cluster, name, way).await;
         let (mut wire, _) =
             Wire::login(&server, &[("options", "-c synapsedb.report_token=on")]).await;
-        // Nothing was written, so there is nothing to tell.
+        // Nothing was written, so there is nothing to report.
         assert_eq!(wire.query("select 1").await.len(), 4);
         let mut last = String::new();
         let insert = |id: u32| format!("insert into items values ({id}, 'x')");
@@ -96,7 +96,7 @@ async fn a_token_is_reported_to_those_who_ask_before_the_server_is_ready() {
             assert!(token != last && token.contains('/'), "{said:?}");
             last = token;
         }
-        // At the end of a transaction; in a pipeline with the last answer; on a connection that the client keeps.
+        // At the end of a transaction; in a pipeline with the last response; on a pinned connection.
         assert_eq!(wire.query("begin").await, ["C BEGIN", "Z T"]);
         assert_eq!(wire.query(&insert(20)).await, ["C INSERT 0 1", "Z T"]);
         let said = wire.query("commit").await;
@@ -118,7 +118,7 @@ async fn a_token_is_reported_to_those_who_ask_before_the_server_is_ready() {
         let said = wire.query(&insert(22)).await;
         assert!(said[1].starts_with("S synapsedb.token=1=") && said.len() == 3, "{said:?}");
         assert_eq!(wire.query("select v from mine").await.last().unwrap(), "Z I");
-        // A write that failed has written nothing that must be seen, and its error is told as ever.
+        // A failed write has written nothing that must be visible, and its error is reported as usual.
         let said = wire.query(&insert(22)).await;
         assert!(said[0].contains("C=23505") && said.last().unwrap() == "Z I", "{said:?}");
         wire.query("set synapsedb.report_token = off").await;
@@ -127,9 +127,9 @@ async fn a_token_is_reported_to_those_who_ask_before_the_server_is_ready() {
     }
 }
 
-/// A session that keeps its server connection has no choice of a node, and the promise holds all the same.
+/// A session that keeps its server connection cannot choose a node, and the guarantee still holds.
 #[tokio::test(flavor = "multi_thread")]
-async fn global_reads_on_a_connection_that_is_kept() {
+async fn global_reads_work_on_a_pinned_connection() {
     let cluster = routed().await;
     let server = database(&cluster, "kept_global", Way::Read).await;
     let (mut wire, _) = Wire::login(&server, &[]).await;
@@ -151,14 +151,14 @@ async fn global_reads_on_a_connection_that_is_kept() {
     ]);
     let said = piped.on(&mut wire).await;
     assert!(said.contains(&"D 1".to_owned()), "{said:?}");
-    // A position that is not there yet: refused, and the session goes on.
+    // A position that has not been reached yet is refused, and the session continues.
     wire.query("set synapsedb.token = '1=FFFFFF/0'").await;
     let said = wire.query("select 1").await;
     assert!(said[0].contains("C=SY002") && said[1] == "Z I", "{said:?}");
     let batch = x([parse("", "select 1"), bind("", &[]), execute("", 0), sync()]);
     let said = batch.on(&mut wire).await;
     assert!(said[0].contains("C=SY002") && said[1] == "Z I" && said.len() == 2, "{said:?}");
-    // Who may not read may ask why, and read otherwise; what comes along with that is not let through with it.
+    // A refused client may ask why and read at another level; statements sent along with that are still refused.
     let route = wire.query("show synapsedb.last_route").await;
     assert!(route[1].contains("global"), "{route:?}");
     let both = x([
@@ -174,7 +174,7 @@ async fn global_reads_on_a_connection_that_is_kept() {
     let otherwise = x([parse("", set), bind("", &[]), execute("", 0), sync()]);
     assert_eq!(otherwise.on(&mut wire).await, ["1", "2", "C SET", "Z I"]);
     assert_eq!(wire.query("select count(*) from mine").await[1], "D 1");
-    // The same without a connection of its own; the read comes close behind.
+    // The same without a pinned connection; the read follows immediately.
     let (mut wire, _) = Wire::login(&server, &[("synapsedb.token", "1=FFFFFF/0")]).await;
     assert!(wire.query("select 1").await[0].contains("C=SY002"));
     let piped = x([

@@ -3,7 +3,7 @@
 use super::script::{bind, execute, parse, q, raw, same, sync, until, x};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_of_simple_queries() {
+async fn simple_query_responses_match_a_direct_connection() {
     same(
         "simple",
         &[],
@@ -37,7 +37,7 @@ async fn answers_of_simple_queries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_both_ways() {
+async fn copy_in_and_copy_out_match_a_direct_connection() {
     same(
         "copies",
         &[],
@@ -50,7 +50,7 @@ async fn copies_both_ways() {
             until(b'G', [raw(b'Q', b"copy items from stdin\0")]),
             x([raw(b'd', b"30\tthirty\n"), raw(b'f', b"changed my mind\0")]).shows(&["Z I"]),
             until(b'G', [raw(b'Q', b"copy items from stdin\0")]),
-            // Sync and Flush within a copy are passed over.
+            // Sync and Flush are ignored during a copy.
             x([raw(b'H', b""), raw(b'd', b"31\tthirty-one\n"), raw(b'c', b"")])
                 .shows(&["C COPY 1"]),
             until(b'G', [raw(b'Q', b"begin; copy items from stdin; select 'after'; commit\0")]),
@@ -70,7 +70,7 @@ async fn copies_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn function_calls() {
+async fn function_calls_match_a_direct_connection() {
     // pg_catalog.int4pl by its number, with two text arguments and a text result.
     let mut call = Vec::new();
     call.extend_from_slice(&177u32.to_be_bytes());
@@ -92,7 +92,7 @@ async fn function_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_out_of_order_harm_nobody() {
+async fn unexpected_messages_are_handled_as_on_a_direct_connection() {
     let unexpected: [(&str, u8, &[u8]); 6] = [
         ("out_copy_data", b'd', b"data\n"),
         ("out_copy_done", b'c', b""),
@@ -102,14 +102,14 @@ async fn messages_out_of_order_harm_nobody() {
         ("out_broken_bind", b'B', b"\0"),
     ];
     for (name, tag, body) in unexpected {
-        // A direct connection passes over what belongs to a copy, and ends at what it does not know.
+        // A direct connection ignores copy messages, and closes at an unknown message.
         same(name, &[], &[q("select 1"), until(b'E', [raw(tag, body), sync()]), q("select 2")])
             .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_of_a_session_undoes_what_it_has_begun() {
+async fn a_disconnect_rolls_back_the_open_transaction() {
     use super::wire::Wire;
     use crate::routed::{Way, database, routed};
     let cluster = routed().await;

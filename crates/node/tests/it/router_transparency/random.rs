@@ -1,7 +1,7 @@
-//! Random pipelines: whatever a client sends at once, it is told what a direct connection tells.
+//! Random pipelines: whatever a client sends together, it receives the same responses as on a direct connection.
 //!
-//! PostgreSQL 15.20 itself crashes on about one session in a thousand, also without a router in between; what was under
-//! way then is not compared.
+//! PostgreSQL 15.20 itself crashes on about one session in a thousand, even without a router; the sessions in progress
+//! at that time are not compared.
 
 use bytes::BytesMut;
 use rand::rngs::StdRng;
@@ -14,26 +14,26 @@ use super::script::{Part, bind_to, close, describe, execute, parse, q, sync};
 use super::wire::{Wire, needs_sync_before_query};
 use crate::routed::{Way, database, routed_apart};
 
-/// Sessions of each way, whose seeds begin with `SYNAPSEDB_TEST_SEED`, or with 1.
+/// The sessions per route, whose seeds start at `SYNAPSEDB_TEST_SEED`, or at 1.
 const SESSIONS: u64 = 120;
-/// So many of them at a time, on two server connections.
+/// The number of concurrent sessions, on two server connections.
 const AT_ONCE: u64 = 3;
-/// How often a session sends something and waits for all answers.
+/// How often a session sends something and waits for all responses.
 const STEPS: usize = 6;
-/// The most requests that it sends at once.
+/// The maximum number of requests that a session sends together.
 const REQUESTS_MAX: usize = 4;
 /// The most parts of a request of the extended protocol.
 const PARTS_MAX: usize = 4;
 
 const TABLE: &str = "create table written (id bigserial primary key, v text)";
-/// What changes settings without a word of it in the statement.
+/// Functions that change settings without any sign of that in the statement.
 const FUNCTIONS: [&str; 2] = [
     "create function login(who text) returns text language sql as $$ select set_config('app.login', who, false) $$",
     "create function move_to(zone text) returns text language plpgsql as
          $$ begin execute format('set timezone = %L', zone); return zone; end $$",
 ];
 
-/// What is asked, by a Query or by Parse.
+/// The statements that are sent by a Query or by Parse.
 const TEXTS: &[&str] = &[
     "select 1",
     "select 'two'",
@@ -56,7 +56,7 @@ const TEXTS: &[&str] = &[
     "select move_to('Asia/Tokyo')",
     "show timezone",
 ];
-/// What is asked by a Query of its own only.
+/// The statements that are sent only as a separate Query.
 const QUERIES: &[&str] = &[
     "deallocate s1",
     "deallocate s2",
@@ -70,7 +70,7 @@ const QUERIES: &[&str] = &[
 const STATEMENTS: &[&str] = &["s1", "s1", "s2"];
 const PORTALS: &[&str] = &["", "", "", "p1"];
 
-/// Messages that are sent at once, with words for people, and where the network cuts them.
+/// Messages that are sent together, with a human-readable description, and the points where the network splits them.
 #[derive(Default)]
 struct Burst {
     bytes: BytesMut,
@@ -95,7 +95,7 @@ impl Burst {
             }
             burst.add(sync(), "Sync".to_owned());
         }
-        // Answered in every state, and nothing else is answered so.
+        // This gets a response in every state, and no other request gets the same response.
         burst.query("");
         let cuts = 0..random.random_range(0..3);
         burst.cuts = cuts.map(|_| random.random_range(0..burst.bytes.len())).collect();
@@ -130,7 +130,7 @@ impl Burst {
                 self.add(execute("", 0), "Execute".to_owned());
             }
             8 => self.add(execute(portal, 0), format!("Execute {portal:?}")),
-            // Behind its Parse: in a transaction that has failed no connection can be given what it lacks.
+            // After its Parse: in a failed transaction, a missing statement cannot be prepared on a connection.
             9 => {
                 self.add(parse(name, text), format!("Parse {name} {text}"));
                 self.add(describe(b'S', name), format!("Describe statement {name}"));
@@ -141,7 +141,7 @@ impl Burst {
     }
 }
 
-/// Sends a script and writes down what is said to each burst.
+/// Sends a script and records the response to each burst.
 async fn play(server: Server, script: &[Burst], answers: &mut Vec<Vec<String>>) {
     let (mut wire, _) = Wire::login(&server, &[]).await;
     for Burst { bytes, cuts, .. } in script {
@@ -155,11 +155,11 @@ async fn play(server: Server, script: &[Burst], answers: &mut Vec<Vec<String>>) 
         let mut answer = wire.through(b'I').await;
         answer.extend(wire.answer(1).await);
         for line in &mut answer {
-            // Of two names for one text that are both gone the router may tell the other.
+            // If two names for one statement are both gone, the router may report the other name.
             if line.ends_with("does not exist") {
                 *line = line.replace("\"s1\"", "\"s2\"");
             }
-            // In a transaction that has failed nothing is prepared again, not even to find a name taken.
+            // In a failed transaction nothing is prepared again, not even to detect a duplicate name.
             if line.contains("C=42P05") && wire.status == b'E' {
                 "E S=ERROR C=25P02 M=current transaction is aborted, commands ignored until end of transaction block"
                     .clone_into(line);
@@ -169,7 +169,7 @@ async fn play(server: Server, script: &[Burst], answers: &mut Vec<Vec<String>>) 
     }
 }
 
-/// Another value after each crash of the server.
+/// A value that changes with each crash of the server.
 async fn life(server: &Server) -> String {
     let reset = async || server.try_rows("select stats_reset from pg_stat_bgwriter").await;
     for _ in 0..300 {
@@ -181,7 +181,7 @@ async fn life(server: &Server) -> String {
     panic!("the server does not come back");
 }
 
-/// Plays a script both ways.
+/// Runs a script on both routes.
 async fn compare(seed: u64, direct: Server, routed: Server) {
     let (server, lives) = (direct.clone(), life(&direct).await);
     let mut random = StdRng::seed_from_u64(seed);
@@ -216,7 +216,7 @@ async fn compare(seed: u64, direct: Server, routed: Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_is_pipelined_is_answered_as_by_the_server() {
+async fn random_pipelines_get_the_same_responses_as_on_a_direct_connection() {
     let cluster = routed_apart().await;
     for (way, name) in [(Way::Write, "random_routed"), (Way::Split, "random_split")] {
         let direct = database(&cluster, &format!("{name}_direct"), Way::Direct).await;
@@ -235,7 +235,7 @@ pub(super) async fn create_objects(server: &Server) {
     }
 }
 
-/// Compares all sessions, so many `concurrently`.
+/// Compares all sessions, running `concurrently` of them at a time.
 pub(super) async fn compare_sessions(direct: &Server, routed: &Server, concurrently: u64) {
     let first = synapsedb_dev::seed();
     let mut running = tokio::task::JoinSet::new();

@@ -1,5 +1,5 @@
-//! The same steps on a direct connection and through an endpoint, while others use the same pool between the steps
-//! and leave behind what they can. What the server says must be the same.
+//! Runs the same steps on a direct connection and through an endpoint, while other clients use the same pool between
+//! the steps and leave as much state behind as possible. The responses must be the same.
 
 use bytes::BytesMut;
 use postgres_protocol::IsNull;
@@ -10,10 +10,10 @@ use tokio::time::{Duration, timeout};
 use super::wire::Wire;
 use crate::routed::{Way, database, routed, routed_by_three};
 
-/// How long the second of the others may wait for a connection: a subject that keeps one leaves them only one.
+/// How long the second other client may wait for a connection: a pinned subject leaves the others only one.
 const SECOND: Duration = Duration::from_millis(200);
 
-/// What the first of the others has set when the subject goes on.
+/// What the first other client has set when the subject continues.
 const FIRST_SETS: &str =
     "set search_path = noise; set timezone = 'Pacific/Auckland'; set datestyle = 'German';
     set client_min_messages = error; set application_name = 'noise'; set statement_timeout = 54321;
@@ -21,15 +21,15 @@ const FIRST_SETS: &str =
 /// What the second has set.
 const SECOND_SETS: &str = "set default_transaction_read_only = on; set client_encoding = 'latin1';
     set role noise; set default_transaction_isolation = 'serializable'; set lock_timeout = 4321";
-/// What the first finds of its own in the end.
+/// The state that the first client must find in the end.
 const FIRST_SHOWS: &str = "select current_setting('search_path'), current_setting('timezone'),
     current_setting('client_min_messages'), current_setting('statement_timeout'), current_user";
-/// What the second finds.
+/// The state that the second client must find.
 const SECOND_SHOWS: &str =
     "select current_setting('default_transaction_read_only'), current_setting('client_encoding'),
     current_setting('search_path'), current_setting('lock_timeout'), current_user";
 
-/// What is sent at once, what ends the answer to it, and what must be in it.
+/// The messages that are sent together, what ends their response, and what the response must contain.
 pub struct Step {
     bytes: BytesMut,
     ends: Ends,
@@ -37,14 +37,14 @@ pub struct Step {
 }
 
 enum Ends {
-    /// So many ReadyForQuery.
+    /// This number of ReadyForQuery messages.
     Ready(usize),
     /// A message of this tag.
     Tag(u8),
 }
 
 impl Step {
-    /// The answer must contain these lines in this order, not only be the same on both ways: the step means something.
+    /// Requires these lines in this order, not just equal responses on both routes, so that the step is meaningful.
     pub fn shows(mut self, expected: &[&str]) -> Self {
         self.expected = expected.iter().map(|line| (*line).to_owned()).collect();
         self
@@ -55,7 +55,7 @@ impl Step {
         self.bytes
     }
 
-    /// What a connection answers to it.
+    /// A connection's response to the step.
     pub async fn on(&self, wire: &mut Wire) -> Vec<String> {
         wire.send(&self.bytes).await;
         match self.ends {
@@ -132,7 +132,7 @@ pub fn raw(tag: u8, body: &[u8]) -> Part {
     })
 }
 
-/// Messages that are sent at once; the answer ends with the ReadyForQuery of the last Sync.
+/// Messages that are sent together; the response ends with the ReadyForQuery of the last Sync.
 pub fn x(parts: impl IntoIterator<Item = Part>) -> Step {
     let mut bytes = BytesMut::new();
     let mut syncs = 0;
@@ -148,7 +148,7 @@ pub fn run(statement: &str, values: &[&str]) -> Step {
     x([bind(statement, values), execute("", 0), sync()])
 }
 
-/// Messages whose answer ends with a message of this tag.
+/// Messages whose response ends with a message of this tag.
 pub fn until(tag: u8, parts: impl IntoIterator<Item = Part>) -> Step {
     Step { ends: Ends::Tag(tag), ..x(parts) }
 }
@@ -178,7 +178,7 @@ impl Others {
         Self { first, second, path: path.replacen("D ", "", 1), waiting: false }
     }
 
-    /// Both have a transaction, if there are connections at the same time, so that the subject's is used by them.
+    /// Both run a transaction, concurrently if there are enough connections, so that they use the subject's connection.
     async fn turn(&mut self) {
         begin(&mut self.first).await;
         if !self.waiting {
@@ -210,10 +210,10 @@ async fn begin(wire: &mut Wire) {
     assert_eq!(wire.query("begin").await, ["C BEGIN", "Z T"]);
 }
 
-/// Plays steps directly and by the endpoints that write, and compares. `name` is that of the databases.
+/// Runs steps directly and through the endpoints that write, and compares. `name` is the name of the databases.
 ///
 /// # Panics
-/// When an answer is another one, with all that are.
+/// When a response differs, with all differing responses.
 pub async fn same(name: &str, startup: &[(&str, &str)], steps: &[Step]) {
     for (cluster, way, short) in
         [(routed_by_three().await, Way::Write, "routed"), (routed().await, Way::Split, "split")]
@@ -231,7 +231,7 @@ pub async fn same(name: &str, startup: &[(&str, &str)], steps: &[Step]) {
     }
 }
 
-/// [`same`] in the database that is replicated: each way with a schema of its own.
+/// [`same`] in the replicated database, with a separate schema for each route.
 pub async fn same_in(
     agent: &Server,
     direct: (&str, Server),
@@ -254,7 +254,7 @@ async fn noise(agent: &Server) {
         .await;
 }
 
-/// A place, the startup parameters there, and a name of which each place has its own.
+/// A server, its startup parameters, and a name that is unique to it.
 type Place<'a> = (&'a Server, &'a [(&'a str, &'a str)], &'a str);
 
 async fn compare(name: &str, direct: Place<'_>, routed: Place<'_>, steps: &[Step]) {
@@ -277,7 +277,7 @@ async fn compare(name: &str, direct: Place<'_>, routed: Place<'_>, steps: &[Step
     assert_eq!(found.len(), expected.len());
 }
 
-/// The answers to the login and to every step.
+/// The responses to the login and to every step.
 async fn play((server, startup, own): Place<'_>, steps: &[Step]) -> Vec<Vec<String>> {
     let mut others = Others::come(server).await;
     let (mut wire, login) = Wire::login(server, startup).await;
@@ -308,7 +308,7 @@ fn contains(number: usize, said: &[String], expected: &[String]) {
     }
 }
 
-/// What was sent, for people.
+/// What was sent, in human-readable form.
 fn printable(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

@@ -1,10 +1,10 @@
-//! With a server connection for every client, the process that a client is told of is that of the server.
+//! With a server connection for every client, the process ID that a client receives is that of its backend.
 
 use super::wire::Wire;
 use crate::routed::{Way, database, routed_by_session};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_session_mode_the_process_is_the_servers() {
+async fn in_session_mode_the_client_gets_the_backend_process_id() {
     let cluster = routed_by_session().await;
     let server = database(&cluster, "by_session", Way::Write).await;
     let (mut wire, _) = Wire::login(&server, &[]).await;
@@ -12,7 +12,7 @@ async fn in_session_mode_the_process_is_the_servers() {
     assert_eq!(wire.query("select pg_backend_pid()").await[1], format!("D {pid}"));
     let said = wire.query("listen here; notify here, 'x'").await;
     assert!(said.contains(&"A own here x".to_owned()), "{said:?}");
-    // An administrator ends it by the number that the client knows.
+    // An administrator terminates the session by the process ID that the client knows.
     cluster.node(1).agent_server().sql(&format!("select pg_terminate_backend({pid})")).await;
     let said = wire.answer(1).await;
     assert!(said[0].contains("C=57P01"), "{said:?}");
@@ -20,7 +20,7 @@ async fn in_session_mode_the_process_is_the_servers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_session_mode_nothing_is_left_to_the_next_client() {
+async fn in_session_mode_no_state_leaks_to_the_next_client() {
     let cluster = routed_by_session().await;
     let server = database(&cluster, "left_behind", Way::Write).await;
     for _ in 0..3 {
@@ -28,7 +28,7 @@ async fn in_session_mode_nothing_is_left_to_the_next_client() {
         let fresh = "select current_setting('search_path'), to_regclass('mine') is null,
             (select count(*) from pg_prepared_statement())";
         assert_eq!(wire.query(fresh).await[1], "D public|t|0");
-        // The lock of the one before is let go, if its process is not gone yet.
+        // This waits for the previous client's lock, if that client's backend has not exited yet.
         let said = wire.query("select pg_advisory_lock(1)").await;
         assert_eq!(said.last().map(String::as_str), Some("Z I"), "{said:?}");
         wire.query("set search_path = left_behind; create temp table mine (v text)").await;

@@ -3,7 +3,7 @@
 use super::script::{q, same, sync, x};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_are_kept_and_reset_to_the_clients_own_start() {
+async fn settings_are_kept_and_reset_to_the_clients_startup_values() {
     let startup = [("search_path", "from_startup"), ("options", "-c statement_timeout=5min")];
     same(
         "settings",
@@ -34,7 +34,7 @@ async fn settings_are_kept_and_reset_to_the_clients_own_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_reported_is_the_clients_own() {
+async fn parameter_status_messages_report_the_clients_own_values() {
     let startup = [("TimeZone", "Asia/Tokyo"), ("application_name", "its own")];
     same(
         "reported",
@@ -81,7 +81,7 @@ async fn settings_follow_their_transaction() {
             q("begin; savepoint s; set search_path = undone; rollback to s; set lock_timeout = 99; commit"),
             q("show search_path").shows(&["D done"]),
             q("show lock_timeout").shows(&["D 99ms"]),
-            // Undone, since one transaction holds all statements of a query.
+            // Rolled back, because all statements of a query run in one transaction.
             q("set search_path = undone; select 1/0"),
             q("show search_path").shows(&["D done"]),
             q("begin; set local search_path = only_here; commit"),
@@ -106,7 +106,7 @@ async fn settings_follow_their_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn odd_ways_to_write_a_setting_are_kept_too() {
+async fn settings_are_kept_for_unusual_forms_of_set() {
     same(
         "odd_settings",
         &[],
@@ -186,7 +186,7 @@ async fn the_read_only_flag_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn temporary_tables_are_kept_and_are_nobody_elses() {
+async fn temporary_tables_are_kept_and_are_private_to_their_client() {
     same(
         "temporary",
         &[],
@@ -288,7 +288,7 @@ async fn notifications_arrive() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_has_one_process() {
+async fn a_transaction_stays_on_one_backend() {
     let steps = [
         q("begin"),
         q("do $$ begin perform set_config('my.pid', pg_backend_pid()::text, true); end $$"),

@@ -25,10 +25,10 @@ async fn statements_prepared_by_the_protocol_are_kept() {
             run("no_such", &[]),
             x([describe(b'S', "no_such"), sync()]),
             x([close(b'S', "no_such"), sync()]).shows(&["3"]),
-            // A statement that is refused is not there.
+            // A statement that is refused does not exist afterwards.
             x([parse("bad", "selec 1"), sync()]),
             run("bad", &[]),
-            // Prepared in a transaction that is undone: it stays, as PostgreSQL keeps it.
+            // A statement prepared in a transaction that is rolled back remains, as in PostgreSQL.
             q("begin"),
             x([parse("inside", "select 'inside'"), sync()]),
             q("rollback"),
@@ -48,12 +48,12 @@ async fn the_unnamed_statement_is_kept() {
             run("", &["1"]).shows(&["D 2"]),
             run("", &["2"]).shows(&["D 3"]),
             x([describe(b'S', ""), sync()]).shows(&["t 23"]),
-            // A simple query ends it.
+            // A simple query destroys the unnamed statement.
             q("select 1"),
             run("", &["3"]),
             x([parse("", "select 1"), bind("", &[]), describe(b'P', ""), execute("", 0), sync()])
                 .shows(&["1", "2", "D 1", "C SELECT 1"]),
-            // A failed one leaves none.
+            // A failed Parse leaves no unnamed statement.
             x([parse("", "selec"), sync()]),
             run("", &[]),
         ],
@@ -63,7 +63,7 @@ async fn the_unnamed_statement_is_kept() {
 
 /// As drivers do that look up a type between the two.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_unnamed_statement_waits_while_another_is_used() {
+async fn the_unnamed_statement_is_kept_while_a_named_statement_is_used() {
     let mut steps = Vec::new();
     for length in [10, 1_000, 10_000, 100_000] {
         let long = format!("select $1::int + 1 /* {} */", "long ".repeat(length / 5));
@@ -103,7 +103,7 @@ async fn statements_prepared_by_sql_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deallocate_and_discard_forget_everything_at_once() {
+async fn deallocate_and_discard_remove_prepared_statements_immediately() {
     let both = || x([parse("s", "select 's'"), parse("t", "select 't'"), sync()]);
     same(
         "deallocate",
@@ -130,7 +130,7 @@ async fn deallocate_and_discard_forget_everything_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sql_executes_what_the_protocol_has_prepared() {
+async fn sql_execute_runs_statements_prepared_by_the_protocol() {
     same(
         "executed",
         &[],
@@ -150,7 +150,7 @@ async fn sql_executes_what_the_protocol_has_prepared() {
             run("q", &[]).shows(&["D by protocol"]),
             x([close(b'S', "q"), sync()]),
             q("execute q"),
-            // A server connection of the router's does not keep so many.
+            // This is more statements than a server connection of the router keeps.
             x([parse("first", "select 'first of many'"), sync()]),
             x((0..220).map(|n| parse(&format!("n{n}"), &format!("select {n}"))).chain([sync()])),
             q("execute first").shows(&["D first of many"]),
@@ -185,7 +185,7 @@ async fn sql_and_protocol_share_one_name_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deallocate_is_seen_among_other_statements() {
+async fn deallocate_is_recognized_among_other_statements() {
     same(
         "among_others",
         &[],
@@ -220,7 +220,7 @@ async fn deallocate_is_seen_among_other_statements() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_view_of_prepared_statements_is_the_clients_own() {
+async fn pg_prepared_statements_lists_only_the_clients_statements() {
     same(
         "view",
         &[],
@@ -236,7 +236,7 @@ async fn the_view_of_prepared_statements_is_the_clients_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_schema_change_under_a_plan_is_an_error_once() {
+async fn a_changed_result_type_is_an_error_until_the_statement_is_prepared_again() {
     same(
         "cached_plan",
         &[],
@@ -261,7 +261,7 @@ async fn a_schema_change_under_a_plan_is_an_error_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_text_means_what_the_search_path_says() {
+async fn a_prepared_statement_follows_the_current_search_path() {
     same(
         "meaning",
         &[],
@@ -282,7 +282,7 @@ async fn the_same_text_means_what_the_search_path_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn portals_live_as_long_as_their_transaction() {
+async fn portals_last_until_the_end_of_their_transaction() {
     let series = || parse("series", "select generate_series(1, 5)");
     same(
         "portals",
@@ -337,7 +337,7 @@ async fn pipelines_stop_at_an_error_until_the_next_sync() {
                 sync(),
             ])
             .shows(&["C INSERT 0 1", "Z I", "D after", "Z I", "D after", "Z I"]),
-            // One transaction until the Sync: the insert is undone.
+            // One transaction until the Sync: the insert is rolled back.
             q("select count(*) from items where id = 10").shows(&["D 0"]),
             x([
                 parse("b", "begin"),
@@ -364,7 +364,7 @@ async fn pipelines_stop_at_an_error_until_the_next_sync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flushes_are_answered_without_a_sync() {
+async fn flush_returns_responses_without_a_sync() {
     use super::script::raw;
     same(
         "flushes",
@@ -381,7 +381,7 @@ async fn flushes_are_answered_without_a_sync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_statements_than_a_pool_remembers() {
+async fn a_client_can_prepare_more_statements_than_the_pool_caches() {
     let mut steps = Vec::new();
     for batch in 0..4 {
         let names: Vec<_> = (0..150).map(|n| format!("s{}", batch * 150 + n)).collect();

@@ -1,4 +1,4 @@
-//! A client that speaks the protocol itself and writes down everything that the server says, one line per message.
+//! A client that speaks the wire protocol directly and records every message of the server, one line per message.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use synapsedb_dev::client::Server;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// How long an answer may take.
+/// How long a response may take.
 const LIMIT: Duration = crate::NOTICED;
 /// The fields of errors and notices that clients see: severity, code, message, detail, hint, positions, context, names.
 const FIELDS: &[u8] = b"SCMDHPpWstcdn";
@@ -20,9 +20,9 @@ pub struct Wire {
     buffer: BytesMut,
     /// The process id that it was given.
     pub pid: i32,
-    /// What its cancel requests have to show.
+    /// The secret key for its cancel requests.
     pub key: Bytes,
-    /// The state of its last answer: `I`, `T` or `E`; 0 when it was refused or has ended.
+    /// The transaction status of its last response: `I`, `T` or `E`; 0 when it was refused or has ended.
     pub status: u8,
 }
 
@@ -53,8 +53,8 @@ impl Wire {
         lines.iter().rev().find_map(|line| line.strip_prefix("D ")).unwrap_or_default().to_owned()
     }
 
-    /// Logs in with these parameters beside user and database. Returns what was said: of authentication only that it
-    /// has succeeded, the reported parameters in the order of their names.
+    /// Logs in with these parameters in addition to user and database. Returns the server's messages, with only the
+    /// success of authentication, and with the reported parameters sorted by name.
     pub async fn login(server: &Server, parameters: &[(&str, &str)]) -> (Self, Vec<String>) {
         Self::login_by(0x3_0000, server, parameters).await
     }
@@ -115,7 +115,7 @@ impl Wire {
         scram
     }
 
-    /// Sends bytes as they are. What has ended on the other side shows in the next answer.
+    /// Sends raw bytes. A connection that the other side has closed is detected by the next response.
     pub async fn send(&mut self, bytes: &[u8]) {
         let _ = self.stream.write_all(bytes).await;
     }
@@ -179,7 +179,7 @@ impl Wire {
         }
     }
 
-    /// A message as a line of text; process ids and keys are kept, not told.
+    /// A message as a line of text; process IDs and keys are stored, but omitted from the line.
     fn line(&mut self, tag: u8, mut body: Bytes) -> String {
         let text = match tag {
             b'K' => {
@@ -217,7 +217,7 @@ fn string(body: &mut Bytes) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// The columns as `name:type`, with `:binary` where a column is.
+/// The columns as `name:type`, with `:binary` for binary columns.
 fn row_description(mut body: Bytes) -> String {
     let count = body.get_i16();
     let column = |_| {
@@ -252,7 +252,7 @@ fn fields(mut body: Bytes) -> String {
     parts.join(" ")
 }
 
-/// Sends a cancel request and waits until it has been taken.
+/// Sends a cancel request and waits until it has been processed.
 pub async fn cancel(port: u16, pid: i32, key: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let mut packet = (12 + key.len() as u32).to_be_bytes().to_vec();

@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 
+use super::row_locks::waits_for;
 use super::{Sharded, assert_refused, attempt, retry, run};
 
 const SETUP: &str = "create table person (k int primary key, email text unique);
@@ -28,16 +29,20 @@ async fn constraints_and_locks_hold_across_owners() {
     retry(&one, &insert(b)).await;
     let child = format!("insert into child (k, parent) values ({c}, {b})");
     retry(&other, &child).await;
-    assert_eq!(race(&sharded, [child, format!("delete from person where k = {b}")]).await, 1);
-    retry(&one, &insert(a).replace("same", "other")).await;
-    let writer = format!("update person set email = email where k = {b}");
-    let computed = format!("select evaluate('select from person where k = {b} for update')");
-    assert_eq!(race(&sharded, [writer.clone(), computed]).await, 1);
-    assert_eq!(
-        race(&sharded, [writer, "select from person where email = 'same' for share".to_owned()])
-            .await,
-        1
+    let (writer, delete) = (
+        format!("update person set email = email where k = {b}"),
+        format!("delete from person where k = {b}"),
     );
+    let computed = format!("select evaluate('select from person where k = {b} for update')");
+    let shared = "select from person where email = 'same' for share".to_owned();
+    for (first, second) in [(&writer, &computed), (&writer, &shared), (&child, &delete)] {
+        attempt(&one, &["begin", first]).await.unwrap();
+        let commit = async { drop(run(&one, "commit").await.unwrap()) };
+        waits_for(&sharded, retry(&other, second), commit).await;
+    }
+    assert_eq!(retry(&one, "select count(*) from child").await, ["0"]);
+    retry(&one, &insert(b)).await;
+    retry(&one, &insert(a).replace("same", "other")).await;
 
     for (begin, lock) in [
         ("begin", "select from hall where id = 1 for update"),

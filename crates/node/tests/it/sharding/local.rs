@@ -31,6 +31,7 @@ async fn shard_local_statements_are_cheap_and_never_stale() {
     let local = sharded.cluster.node(1).agent_server().rows(sql).await;
     assert_eq!(local, ["child|t", "counted|f", "line|f", "t|t"]);
     costs(&sharded).await;
+    parsed_commits(&sharded).await;
     visits(&sharded).await;
     undecoded_commits(&sharded).await;
     unapplied_commits(&sharded).await;
@@ -89,6 +90,22 @@ async fn costs(sharded: &Sharded) {
     })
     .await;
     assert_eq!(sharded.global_commits().await, 0.0);
+}
+
+/// A COMMIT or ROLLBACK in the extended protocol needs no round of its own.
+async fn parsed_commits(sharded: &Sharded) {
+    let session = sharded.session().await;
+    eventually("a transaction with one query needs one round", NOTICED, async || {
+        let before = sharded.total("shards_position_rounds").await;
+        for end in ["commit", "rollback"].repeat(10) {
+            for sql in ["begin", "select count(*) from item", end] {
+                session.query_typed(sql, &[]).await.map_err(|error| format!("{error:?}"))?;
+            }
+        }
+        let rounds = sharded.total("shards_position_rounds").await - before;
+        (rounds <= 25.0).then_some(()).ok_or(format!("{rounds} rounds for 20 transactions"))
+    })
+    .await;
 }
 
 /// A read by key does not bind its transaction to the owner.

@@ -93,7 +93,7 @@ async fn votes(sharded: &Sharded) {
         format!("insert into t values ({b}); insert into kind values (3)"),
         format!("begin isolation level serializable; insert into t values ({b}); commit"),
         format!("begin; set constraints all immediate; select put({b}); commit"),
-        format!("select from t where k + 0 = {c} for update"),
+        format!("select from t where k + 0 = {c} for update; insert into kind values (4)"),
         "delete from kind where id = 2".to_owned(),
         "truncate t".to_owned(),
     ] {

@@ -10,7 +10,7 @@ use super::{ALONE, verify};
 use crate::{NOTICED, binary, disable_verification, shared, skip_on_this_machine};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_comparison_at_a_time_and_it_can_be_cancelled() {
+async fn only_one_comparison_runs_at_a_time_and_it_can_be_cancelled() {
     let _alone = ALONE.lock().await;
     let cluster = shared().await;
     cluster.node(1).sql("create table held (id int primary key)").await;
@@ -62,7 +62,7 @@ fn started(node: &str, table: &str) -> String {
     job["id"].as_str().unwrap().to_owned()
 }
 
-/// Waits until a comparison is over, and answers it.
+/// Waits until a comparison has ended, and returns it.
 fn ended(node: &str, id: &str) -> Value {
     loop {
         let request = synapsedb_dev::http::client().get(format!("{node}/replication/verify/{id}"));
@@ -83,7 +83,7 @@ async fn await_log(node: &Node, message: &str) {
 
 /// A request of a canceled comparison can arrive after the end of that comparison.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_comparison_leaves_no_node_taken() {
+async fn a_cancelled_comparison_releases_every_node() {
     if synapsedb_dev::binary::is_overridden() {
         return skip_on_this_machine("the binary that SYNAPSEDB_BIN names may have no failpoints");
     }

@@ -7,16 +7,16 @@ use super::*;
 const PAGE: &str =
     include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md"));
 
-/// What `node.data_dir` is called in the defaults that lie below it.
+/// The value of `node.data_dir`, and its placeholder in the documented default paths.
 const DATA_DIR: (&str, &str) = ("/var/lib/synapsedb/node-1", "<data_dir>");
 
-/// A table of the file, as its head is written there, and a key of it.
+/// A table header, as written in the file, and a key of that table.
 type Key = (String, String);
 
 /// A cell in the column of defaults.
 #[derive(Clone, Debug, PartialEq)]
 enum DocumentedDefault {
-    /// There is none: without the key the file is refused.
+    /// The key has no default, and the file is rejected without it.
     Required,
     /// The key is optional, and absent by default.
     Absent,
@@ -47,12 +47,12 @@ impl DocumentedDefault {
     }
 }
 
-/// A file with all keys that must be there, and no other.
+/// A file with only the required keys.
 fn smallest() -> String {
     format!("{GOOD}[[router.certificate_roles]]\ncertificate = \"robot\"\nrole = \"ada\"\n")
 }
 
-/// The keys that a table may have, from the refusal of one that no table has; `None` when the head names no table.
+/// The keys that a table accepts, parsed from the error for an unknown key; `None` if the header names no table.
 fn accepted(head: &str) -> Option<Vec<String>> {
     let refusal = toml::from_str::<AgentConfig>(&format!("{head}\n\"?\" = 0\n")).unwrap_err();
     let names = refusal.message().strip_prefix("unknown field `?`")?;
@@ -91,7 +91,7 @@ fn collect(
     }
 }
 
-/// Every key of the configuration with what it is in the smallest file.
+/// Every configuration key with its value in the minimal file.
 fn expected() -> BTreeMap<Key, DocumentedDefault> {
     let given: toml::Value = toml::from_str(&smallest()).unwrap();
     let mut config: AgentConfig =
@@ -103,7 +103,7 @@ fn expected() -> BTreeMap<Key, DocumentedDefault> {
     keys
 }
 
-/// What is wrong with the tables of a page, each with its line and what should be there.
+/// The errors in the tables of a page, each with its line and the expected content.
 fn mistakes(page: &str) -> Vec<String> {
     let mut missing = expected();
     let mut seen = BTreeMap::new();
@@ -136,13 +136,13 @@ fn mistakes(page: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_page_has_every_key_with_its_default() {
+fn the_reference_page_lists_every_key_with_its_default() {
     let mistakes = mistakes(PAGE);
     assert!(mistakes.is_empty(), "docs/configuration.md is wrong:\n{}", mistakes.join("\n"));
 }
 
 #[test]
-fn required_keys_are_required() {
+fn omitting_any_required_key_is_an_error() {
     let file = smallest();
     assert!(AgentConfig::parse("agent.toml", &file, &[]).is_ok());
     let keys = file.lines().enumerate().filter(|(_, line)| line.contains('='));
@@ -154,7 +154,7 @@ fn required_keys_are_required() {
 }
 
 #[test]
-fn every_mistake_is_told_with_its_row() {
+fn every_mistake_in_the_reference_page_is_reported_with_its_row() {
     let row = PAGE.lines().find(|line| line.starts_with("| `port` |")).unwrap();
     let line = 1 + PAGE.lines().position(|line| line == row).unwrap();
     let next = line + 1;

@@ -246,6 +246,11 @@ impl Analysis {
                     self.effects.insert(&[E::Volatile, E::Writes]);
                     self.lock(&fields["from_clause"], |name| Item::RowLock(name.into()));
                 }
+                "on_conflict_clause" if !value["where_clause"].is_null() => {
+                    let table = text(&fields["relation"]["relname"]);
+                    let known = if table.contains(COMPUTED) { "" } else { table };
+                    self.effects.insert_item(Item::ConflictLock(known.into()));
+                }
                 "relation" | "rel" | "view" | "sequence" => {
                     let is_temporary = value["relpersistence"] == "t"
                         || is_temporary_schema(text(&value["schemaname"]));

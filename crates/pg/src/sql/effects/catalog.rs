@@ -149,8 +149,9 @@ impl Catalog {
         for item in effects.items() {
             let (name, lock): (_, fn(_) -> _) = match item {
                 Item::RowLock(name) => (name, Item::RowLock),
+                Item::ConflictLock(name) if !name.is_empty() => (name, Item::ConflictLock),
                 Item::TableLock(name) => (name, Item::TableLock),
-                Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {
+                Item::ConflictLock(_) | Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {
                     resolved.insert_item(item.clone());
                     continue;
                 }
@@ -323,7 +324,7 @@ fn generalized(effects: &Effects) -> Effects {
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),
-            Item::Setting(_) | Item::RowLock(_) | Item::Missing(_) => {
+            Item::Setting(_) | Item::RowLock(_) | Item::ConflictLock(_) | Item::Missing(_) => {
                 general.insert_item(item.clone())
             }
         }

@@ -82,6 +82,8 @@ pub enum Item {
     Sequence(u32),
     /// Locks rows of this table.
     RowLock(Arc<str>),
+    /// Can lock rows of this table, or of any if the name is empty, in an upsert that does not change them.
+    ConflictLock(Arc<str>),
     /// Locks this table against writers.
     TableLock(Arc<str>),
     /// Appears to call or insert into an object that the catalog lacks.
@@ -102,7 +104,7 @@ impl Item {
         match self {
             Self::Setting(_) => Effect::SetsComputed,
             Self::Sequence(_) => Effect::DrawsAny,
-            Self::RowLock(_) | Self::TableLock(_) => Effect::LocksAny,
+            Self::RowLock(_) | Self::ConflictLock(_) | Self::TableLock(_) => Effect::LocksAny,
             Self::Missing(_) => Effect::Draws,
         }
     }
@@ -182,9 +184,11 @@ impl Effects {
         ]);
         self.bits & !stateless == 0
             && self.items.iter().all(|item| match item {
-                Item::Sequence(_) | Item::RowLock(_) | Item::TableLock(_) | Item::Missing(_) => {
-                    true
-                }
+                Item::Sequence(_)
+                | Item::RowLock(_)
+                | Item::ConflictLock(_)
+                | Item::TableLock(_)
+                | Item::Missing(_) => true,
                 Item::Setting(_) => false,
             })
     }

@@ -26,7 +26,7 @@ fn name(name: &str) -> Verdict {
 }
 
 #[test]
-fn reads_and_writes() {
+fn statements_are_classified_as_reads_or_writes() {
     const WORDS: Verdict = Verdict::Write(Reason::Words);
     let unknown = |name: &str| Verdict::Write(Reason::UnknownFunction(name.to_owned()));
     for (text, verdict) in [
@@ -84,7 +84,7 @@ fn reads_and_writes() {
     assert!(HARMLESS.is_sorted());
 }
 
-/// Everywhere an expression can stand.
+/// Every position in which an expression can appear.
 const PLACES: [&str; 88] = [
     "SELECT {}",
     "SELECT 1 WHERE {} > 1",
@@ -176,9 +176,9 @@ const PLACES: [&str; 88] = [
     "SELECT 1; SELECT {}",
 ];
 
-/// Where an expression can stand, it is looked at.
+/// Every position that can hold an expression is examined.
 #[test]
-fn functions_everywhere() {
+fn function_calls_are_found_in_every_expression_position() {
     for text in PLACES {
         for call in ["stranger(1)", "lower(stranger(1))", "s.stranger()"] {
             let text = text.replace("{{}}", "[]").replace("{}", call);
@@ -190,7 +190,7 @@ fn functions_everywhere() {
     }
 }
 
-/// Knows the function that the parser puts in the place of syntax.
+/// Includes the function that the parser substitutes for special syntax.
 fn names_of_all() -> Names {
     let mut names = names();
     for name in ["timezone", "like_escape", "json_objectagg", "json_arrayagg", "xmlconcat"] {
@@ -200,7 +200,7 @@ fn names_of_all() -> Names {
 }
 
 #[test]
-fn views_that_write() {
+fn views_that_reach_a_volatile_function_count_as_writes() {
     let definitions = [
         ("volatile", "audit", "public"),
         ("view", "top", "select from middle"),
@@ -217,7 +217,7 @@ fn views_that_write() {
 }
 
 #[test]
-fn what_touches_a_read_only_transaction() {
+fn references_to_the_read_only_mode_are_detected() {
     for (text, touches) in [
         ("SELECT read, write FROM t", false),
         ("SELECT 'read write'", false),
@@ -236,9 +236,9 @@ fn what_touches_a_read_only_transaction() {
     }
 }
 
-/// What nests as deep as a text can is refused or understood, and ends no process.
+/// The deepest possible nesting is either rejected or analyzed, and never crashes the process.
 #[test]
-fn depth_is_no_danger() {
+fn deep_nesting_does_not_overflow_the_stack() {
     for (front, middle, end) in [
         ("SELECT f(1)", "+1", ""),
         ("SELECT f(1) ", "||'a'", ""),
@@ -262,7 +262,7 @@ fn depth_is_no_danger() {
             let _ = decide(&text, &names());
         }
     }
-    // Many values are no depth.
+    // A long list of values adds no depth.
     let values = format!("SELECT f(1) WHERE a IN (1{})", ",'a',2".repeat(50_000));
     assert_eq!(decide(&values, &names()), Verdict::Read);
     assert_eq!(
@@ -272,7 +272,7 @@ fn depth_is_no_danger() {
 }
 
 #[test]
-fn hints() {
+fn route_hints_are_parsed_only_from_a_leading_block_comment() {
     for (text, hint) in [
         ("/* synapsedb.route=read */ SELECT 1", Some("read")),
         (" \n/*SynapseDB.Route = node 2*/SELECT 1", Some("node 2")),
@@ -292,7 +292,7 @@ fn hints() {
 
 proptest! {
     #[test]
-    fn nothing_panics(
+    fn arbitrary_input_does_not_panic(
         bytes: Vec<u8>, text in "(SELECT|f|audit|\\(|\\)|,|;|'|\"|/\\*|\\*/|synapsedb.route=| |\u{e4}){0,20}",
     ) {
         let _ = decide(&text, &names());

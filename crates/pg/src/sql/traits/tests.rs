@@ -17,7 +17,7 @@ const CHANNELS: Flags = Flags::CHANNELS;
 const OWN: Flags = Flags::OWN;
 const NONE: Flags = Flags::NONE;
 
-/// The flags but those that have tests of their own.
+/// The flags, except those that have their own tests.
 fn without_calls(text: &str) -> Flags {
     let mut flags = Traits::of(text.as_bytes()).flags;
     flags.remove(Flags::CALLS | Flags::COMMITS | Flags::UTILITY | Flags::DEFINES);
@@ -39,7 +39,7 @@ fn check(cases: &[(&str, Flags)]) {
 }
 
 #[test]
-fn settings_of_one_transaction() {
+fn transaction_local_settings_are_detected() {
     for (text, is_local) in [
         ("SET LOCAL a = 1", true),
         ("begin; set local time zone 'UTC'; select 1", true),
@@ -53,7 +53,7 @@ fn settings_of_one_transaction() {
 }
 
 #[test]
-fn settings() {
+fn statements_that_change_settings_are_flagged() {
     check(&[
         ("SET work_mem = '1MB'", SET),
         ("SET SESSION work_mem TO 1", SET),
@@ -65,7 +65,7 @@ fn settings() {
         ("SET LOCAL work_mem = 1", NONE),
         ("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", NONE),
         ("SET CONSTRAINTS ALL DEFERRED", NONE),
-        // Classes that are called so.
+        // Setting prefixes that look like these keywords.
         ("SET local.x = 1", SET),
         ("SET transaction . x = 1", SET),
         ("SET constraints.x TO 1", SET),
@@ -106,7 +106,7 @@ fn settings() {
 }
 
 #[test]
-fn calls_of_set_config() {
+fn set_config_calls_are_flagged_unless_they_are_local() {
     check(&[
         ("SELECT set_config('a', 'b', true)", NONE),
         ("SELECT set_config('a', (b || 'c'), true), 1", NONE),
@@ -132,17 +132,17 @@ fn calls_of_set_config() {
         ("SELECT set_config, (1, 2, 3) FROM t", NONE),
         ("SELECT set_configs('a', 'b', false)", NONE),
         ("SELECT 'set_config(a, b, false)'", NONE),
-        // Cut off, which PostgreSQL refuses.
+        // A truncated call, which PostgreSQL rejects.
         ("SELECT set_config('a', 'b', true", UNNAMED),
     ]);
-    // What PostgreSQL unescapes may be any name.
+    // An identifier with Unicode escapes can be any name.
     let hidden = Traits::of(b"SELECT U&\"\\0073et_config\"('a', 'b', false)").flags;
     assert_eq!(hidden, HIDDEN);
     assert!(hidden.has(SET) && hidden.has(HOLD) && hidden.has(WRITES));
 }
 
 #[test]
-fn what_stays_in_the_session() {
+fn statements_that_create_or_release_session_state_are_flagged() {
     check(&[
         ("CREATE TEMP TABLE t (i int)", HOLD | WRITES),
         ("CREATE TEMPORARY SEQUENCE s", HOLD | WRITES),
@@ -193,7 +193,7 @@ fn what_stays_in_the_session() {
 }
 
 #[test]
-fn transactions() {
+fn transaction_control_statements_are_flagged() {
     check(&[
         ("BEGIN", BEGIN),
         ("BEGIN TRANSACTION READ ONLY", BEGIN),
@@ -220,7 +220,7 @@ fn transactions() {
 }
 
 #[test]
-fn writing() {
+fn writing_statements_are_flagged() {
     check(&[
         ("SELECT 1", NONE),
         ("((SELECT 1))", NONE),
@@ -275,7 +275,7 @@ fn writing() {
 }
 
 #[test]
-fn several() {
+fn multi_statement_query_strings_are_flagged() {
     for (text, is_several) in [
         ("", false),
         (" ;; -- nothing\n/* ; */", false),
@@ -295,13 +295,13 @@ fn several() {
         ("SELECT 1; SET x = 1", SET | SEVERAL),
         ("SET LOCAL x = 1; LISTEN y; SELECT nextval('z')", HOLD | WRITES | SEVERAL | CHANNELS),
     ]);
-    // What is in a body counts, so that nothing can hide behind one.
+    // The statements of a body count, so that a body cannot hide a later statement.
     let body = b"CREATE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1 AS case; END; SET x = 1";
     assert!(Traits::of(body).flags.has(SET));
 }
 
 #[test]
-fn definitions() {
+fn ddl_that_can_change_functions_or_views_is_flagged() {
     for text in [
         "CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'select 1'",
         "create or replace view v as select 1",
@@ -325,7 +325,7 @@ fn definitions() {
 }
 
 #[test]
-fn backslashes() {
+fn backslashes_are_flagged_only_in_standard_strings() {
     for (text, has_backslash) in [
         (r"SELECT 'a\'", true),
         (r"SELECT E'a\''", false),
@@ -347,7 +347,7 @@ fn flags_are_printed_by_name() {
 }
 
 #[test]
-fn calls() {
+fn calls_of_unknown_functions_are_flagged() {
     for (text, calls) in [
         ("SELECT f(1)", true),
         ("SELECT \"count\"(1)", true),
@@ -374,10 +374,10 @@ fn calls() {
     }
 }
 
-/// The verbs that the parser gives the tags of a read, and those words tell, must agree: what PostgreSQL's parser
-/// calls a write is one here.
+/// The lexical classification must agree with the parser: every statement whose tag is not that of a read is flagged as
+/// a write.
 #[test]
-fn no_write_escapes() {
+fn every_write_found_by_the_parser_is_flagged() {
     for text in include_str!("statements.sql").split("\n\n").filter(|text| !text.starts_with("--"))
     {
         let statements = super::super::split(text).unwrap();
@@ -420,16 +420,16 @@ fn no_write_escapes() {
 
 proptest! {
     #[test]
-    fn nothing_panics(
+    fn arbitrary_input_does_not_panic(
         bytes: Vec<u8>, text in "(SET|BEGIN|set_config|;|\\(|\\)|,|true|'|\"|pg_temp|\\$\\$| |[.=\\[\\]]|TO|LOCAL){0,20}",
     ) {
         let _ = Traits::of(&bytes);
         let _ = Traits::of(text.as_bytes());
     }
 
-    /// What follows a statement does not take away what it does.
+    /// A later statement does not remove the flags of an earlier one.
     #[test]
-    fn flags_add_up(first in 0..STATEMENTS.len(), second in 0..STATEMENTS.len()) {
+    fn flags_of_multiple_statements_are_combined(first in 0..STATEMENTS.len(), second in 0..STATEMENTS.len()) {
         let (first, second) = (STATEMENTS[first], STATEMENTS[second]);
         let each = Traits::of(first.as_bytes()).flags | Traits::of(second.as_bytes()).flags;
         let both = Traits::of(format!("{first};{second}").as_bytes()).flags;
@@ -455,7 +455,7 @@ const STATEMENTS: [&str; 12] = [
 /// Run it alone, optimised: `cargo test --release -p synapsedb-pg traits -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement"]
-fn how_fast() {
+fn benchmark_classification() {
     let long = format!("INSERT INTO t VALUES ('{}')", "x".repeat(100_000));
     for text in [
         "SELECT abalance FROM pgbench_accounts WHERE aid = 4711 ;",
@@ -481,7 +481,7 @@ fn how_fast() {
 }
 
 #[test]
-fn what_commits_and_what_may_commit_by_itself() {
+fn commit_and_utility_statements_are_flagged() {
     for (text, commits, utility) in [
         ("COMMIT", true, true),
         ("end work;", true, true),

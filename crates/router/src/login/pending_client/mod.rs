@@ -40,7 +40,7 @@ pub(super) struct PendingClient {
     acceptor: Rc<Acceptor>,
     endpoint: Endpoint,
     client: Socket,
-    /// The certificate that it was shown.
+    /// The certificate that was presented to the client.
     shown: Option<Arc<LoadedCertificate>>,
     from: Option<SocketAddr>,
     /// The cause of a refusal, for the log only.
@@ -58,7 +58,7 @@ struct VerifiedIdentity {
 /// A client that is permitted to log in.
 enum AdmittedClient {
     Client(Box<NewClient>),
-    /// Somebody who asks for the console.
+    /// A client of the admin console.
     Operator {
         user: String,
         may_change: bool,
@@ -66,7 +66,7 @@ enum AdmittedClient {
     },
 }
 
-/// A client, and what its startup packet comes to.
+/// A client, and the effect of its startup packet.
 struct NewClient {
     account: Rc<Account>,
     baseline: Rc<Baseline>,
@@ -84,7 +84,7 @@ impl PendingClient {
         Self { acceptor, endpoint, client, shown, from, detail: None }
     }
 
-    /// Makes it a session, or tells it why not.
+    /// Starts the client's session, or sends it an error.
     pub(super) async fn welcome(
         mut self,
         startup: StartupPacket,
@@ -306,7 +306,7 @@ impl PendingClient {
         })
     }
 
-    /// The agent's superuser comes from this machine and past the router only, as pg_hba.conf says.
+    /// The agent's superuser may connect only locally and not through the router, as pg_hba.conf specifies.
     fn refuse_the_agents_role(&self, user: &str) -> Result<(), Refusal> {
         let local = self.acceptor.worker.routes.cluster.local.as_ref();
         if local.is_none_or(|local| local.reserved.as_deref() != Some(user)) {

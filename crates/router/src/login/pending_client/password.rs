@@ -22,12 +22,12 @@ const SASL_BYTES_MAX: usize = 2_048;
 /// A failed authentication.
 struct LoginFailure {
     failure: Failure,
-    /// It may be somebody who guesses passwords.
+    /// The failure may be an attempt to guess a password.
     guess: bool,
 }
 
 impl PendingClient {
-    /// Has the client prove that it is the role, by SCRAM-SHA-256.
+    /// Authenticates the client as the role with SCRAM-SHA-256.
     pub(super) async fn authenticate(
         &mut self,
         startup: &StartupPacket,
@@ -75,7 +75,7 @@ impl PendingClient {
         Ok(keys)
     }
 
-    /// A failed login is answered late, so that guessing takes time.
+    /// Delays the response to a failed login, to slow down password guessing.
     async fn or_slowly<T>(&self, outcome: Result<T, LoginFailure>) -> Result<T, Refusal> {
         match outcome {
             Ok(done) => Ok(done),

@@ -3,7 +3,7 @@
 /// A command of the console.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// Nothing at all.
+    /// An empty command.
     Empty,
     Show(Show),
     /// A database, or all.
@@ -19,13 +19,13 @@ pub(crate) enum Command {
     Reload,
     Suspend,
     Shutdown,
-    /// A setting that drivers send on their own.
+    /// A setting that drivers send automatically.
     SetIgnored,
     /// A setting of the router.
     Set(String),
 }
 
-/// What can be shown.
+/// The argument of a SHOW command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Show {
     Help,
@@ -49,7 +49,7 @@ pub(crate) enum Show {
     PeerPools,
     DnsHosts,
     DnsZones,
-    /// A setting of the session that drivers ask for, as it is here.
+    /// A session setting that drivers query, with its value on the console.
     Setting(&'static str, &'static str),
 }
 
@@ -77,7 +77,7 @@ const SHOWS: [(&str, Show); 21] = [
     ("dns_zones", Show::DnsZones),
 ];
 
-/// Settings that drivers set and ask for without need; to set them changes nothing.
+/// Settings that drivers routinely set and query. Setting them has no effect.
 pub(crate) const SETTINGS: [(&str, &str); 8] = [
     ("client_encoding", "UTF8"),
     ("default_transaction_isolation", "read committed"),
@@ -90,7 +90,7 @@ pub(crate) const SETTINGS: [(&str, &str); 8] = [
 ];
 
 impl Command {
-    /// Reads a command; `None` if there is no such one.
+    /// Parses a command; `None` if it is unknown.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut words = words(text)?.into_iter();
         let Some(verb) = words.next() else { return Some(Self::Empty) };
@@ -123,7 +123,7 @@ impl Command {
         }
     }
 
-    /// Whether it changes nothing.
+    /// Whether the command is read-only.
     pub(crate) fn only_looks(&self) -> bool {
         matches!(self, Self::Empty | Self::Show(_) | Self::SetIgnored)
     }
@@ -144,12 +144,12 @@ struct Word {
 }
 
 impl Word {
-    /// As a word of the language; a quoted one is none.
+    /// The word as a keyword; a quoted word is never a keyword.
     fn keyword(&self) -> Option<String> {
         (!self.quoted).then(|| self.value.to_ascii_lowercase())
     }
 
-    /// As the name of a database: in lower case unless quoted, as everywhere in PostgreSQL.
+    /// The word as a database name: folded to lower case unless quoted, as in PostgreSQL.
     fn identifier(&self) -> String {
         if self.quoted { self.value.clone() } else { self.value.to_lowercase() }
     }
@@ -162,7 +162,7 @@ fn words(text: &str) -> Option<Vec<Word>> {
     while let Some(first) = rest.chars().next() {
         match first {
             ';' => {
-                // Behind the end there may be nothing but more ends.
+                // Only further semicolons may follow the first.
                 return rest.chars().all(|c| c == ';' || c.is_whitespace()).then_some(words);
             }
             '-' if rest.starts_with("--") => {
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_read_as_they_are_typed() {
+    fn console_commands_are_parsed() {
         let some = |name: &str| Some(name.to_owned());
         let table = [
             ("SHOW POOLS;", Some(Command::Show(Show::Pools))),
@@ -245,7 +245,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_is_too_odd(text in ".{0,60}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,60}") {
             let _ = Command::parse(&text);
         }
     }

@@ -13,7 +13,7 @@ use super::{Console, show};
 use crate::metrics::EndedBy;
 use crate::wire::messages::{Failure, violation};
 
-/// Statements and portals that a session may have by name, of each.
+/// The maximum number of named statements, and of named portals, per session.
 const NAMES_MAX: usize = 100;
 
 /// The prepared statements and portals of a console session.
@@ -21,11 +21,11 @@ const NAMES_MAX: usize = 100;
 pub(crate) struct ExtendedState {
     statements: HashMap<String, Command>,
     portals: HashMap<String, (Command, Formats)>,
-    /// It was told of an error: all up to the next Sync is skipped.
+    /// An error was sent, so all messages up to the next Sync are skipped.
     skipping: bool,
 }
 
-/// A text up to its end.
+/// Reads a NUL-terminated string.
 fn string(body: &mut &[u8]) -> Result<String, Failure> {
     let end = body.iter().position(|&byte| byte == 0);
     let end = end.ok_or_else(|| violation("invalid string in message".to_owned()))?;
@@ -41,7 +41,7 @@ fn codes(body: &mut &[u8]) -> Result<Vec<u16>, Failure> {
 }
 
 impl Console {
-    /// Answers a message of the extended protocol.
+    /// Responds to a message of the extended protocol.
     pub(crate) async fn extended_message(
         &mut self,
         tag: u8,

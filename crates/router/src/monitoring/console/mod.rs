@@ -34,7 +34,7 @@ pub(crate) use statistics::by_database;
 
 /// The longest message that an operator may send.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
-/// Between two looks whether what a command waits for has come.
+/// The polling interval of commands that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An operator's session.
@@ -43,7 +43,7 @@ pub(crate) struct Console {
     worker: Rc<Worker>,
     io: Socket,
     entry: Rc<SessionEntry>,
-    /// May do more than look.
+    /// Whether the operator may run commands that change state.
     may_change: bool,
     _slot: Slot,
     inbox: BytesMut,
@@ -57,7 +57,7 @@ impl Console {
         Self { overview, worker, io, entry, may_change, _slot: slot, inbox, extended }
     }
 
-    /// Serves the operator until one of the two ends it.
+    /// Serves the operator until either side ends the session.
     pub(crate) async fn run(mut self) {
         tracing::info!(
             user = self.entry.client.user,
@@ -104,7 +104,7 @@ impl Console {
         out
     }
 
-    /// The answer to one message; what must be said at once, was.
+    /// The response to one message. Urgent output has already been sent.
     async fn answer(&mut self, tag: u8, body: &[u8]) -> Result<BytesMut, run::SessionEnd> {
         let mut out = BytesMut::new();
         if tag == b'Q' {
@@ -125,7 +125,7 @@ impl Console {
         self.io.flush().await
     }
 
-    /// The next whole message; `None` if the operator has gone.
+    /// The next complete message; `None` if the operator has disconnected.
     async fn next_message(&mut self) -> Result<Option<(u8, BytesMut)>, run::SessionEnd> {
         loop {
             if let Some(&[tag, a, b, c, d]) = self.inbox.first_chunk() {
@@ -146,7 +146,7 @@ impl Console {
         }
     }
 
-    /// Reads what the operator sends; `false` when he has gone.
+    /// Reads more input; `false` if the operator has disconnected.
     async fn read_more(&mut self) -> Result<bool, run::SessionEnd> {
         let entry = Rc::clone(&self.entry);
         let told = std::future::poll_fn(|cx| match entry.told(cx) {

@@ -14,7 +14,7 @@ use crate::wire::messages::Failure;
 /// How a console session ends.
 pub(super) type SessionEnd = (EndedBy, Option<Failure>);
 
-/// What a command comes to.
+/// The result of a command.
 pub(crate) enum Reply {
     Empty,
     Table(Table),
@@ -49,10 +49,10 @@ impl Reply {
     }
 }
 
-/// Reads a command.
+/// Parses a command.
 ///
 /// # Errors
-/// There is no such one.
+/// The command is unknown.
 pub(crate) fn parse(text: &str) -> Result<Command, Failure> {
     Command::parse(text).ok_or_else(|| {
         let text = text.trim();
@@ -62,7 +62,7 @@ pub(crate) fn parse(text: &str) -> Result<Command, Failure> {
 }
 
 impl Console {
-    /// Carries a command out.
+    /// Executes a command.
     pub(crate) async fn carry_out(
         &mut self,
         text: &str,
@@ -163,7 +163,7 @@ impl Console {
         })
     }
 
-    /// Reads the agent's file again, and says what that has changed.
+    /// Reloads the agent's configuration file, and reports the changes.
     async fn reload(&self) -> Result<Reply, Failure> {
         let reloaded = self.overview.reloader.reload().await.map_err(|error| {
             let hint = "Correct the file and run RELOAD again. Nothing was changed.";
@@ -185,7 +185,7 @@ impl Console {
         Ok(Reply::Notice { notice, detail, tag: "RELOAD" })
     }
 
-    /// Gives an order about a database to all workers.
+    /// Sends a command for a database to all workers.
     async fn order(&self, tag: &'static str, order: AdminCommand) -> Result<Reply, Failure> {
         match &order {
             AdminCommand::Pause(name)
@@ -256,7 +256,8 @@ impl Console {
         self.wait_until_closed("PAUSE", name).await
     }
 
-    /// Waits until no server connection of the databases is open; an operator who goes, or says anything, ends that.
+    /// Waits until the databases have no server connections. Any input from the operator, or a disconnect, ends the
+    /// wait.
     async fn wait_until_closed(
         &mut self,
         tag: &'static str,
@@ -267,7 +268,7 @@ impl Console {
                 || self.worker.servers.holds().is_paused(),
                 |name| self.worker.servers.holds().holds(name),
             );
-            // Connections that were opened for clients who stood in the queue before are closed, too.
+            // Connections that were opened for previously queued clients are closed too.
             let order = if held {
                 AdminCommand::Pause(name.clone())
             } else {

@@ -34,7 +34,7 @@ const HELP: &str = "
 \tWAIT_CLOSE [<db>]
 All of this agent: every agent has a console of its own.";
 
-/// Answers a SHOW.
+/// Executes a SHOW command.
 pub(crate) async fn show(overview: &Overview, worker: &Worker, what: Show) -> Reply {
     if what == Show::Help {
         return Reply::Notice {
@@ -81,7 +81,7 @@ pub(crate) async fn show(overview: &Overview, worker: &Worker, what: Show) -> Re
     })
 }
 
-/// As PgBouncer names it.
+/// The pool mode, by its PgBouncer name.
 pub(crate) fn pool_mode(mode: PoolMode) -> &'static str {
     match mode {
         PoolMode::Transaction => "transaction",
@@ -92,7 +92,7 @@ pub(crate) fn pool_mode(mode: PoolMode) -> &'static str {
 
 fn version() -> Table {
     let mut table = Table::new(&[("version", Text)]);
-    // Exporters look for a number that they know in it.
+    // Exporters expect a known version number in it.
     table.push(vec![text(concat!("SynapseDB ", env!("CARGO_PKG_VERSION"), " (PgBouncer 1.25.0)"))]);
     table
 }
@@ -147,7 +147,7 @@ fn pool_counts(snapshots: &[Snapshot]) -> BTreeMap<(String, String), Pool> {
         let pool = pools.entry(key).or_default();
         match session.activity {
             Activity::Waiting => pool.waiting += 1,
-            // PgBouncer counts clients as active that have no query under way.
+            // PgBouncer counts clients without a running query as active.
             Activity::Idle | Activity::Active => pool.active += 1,
         }
         pool.waited_us = pool.waited_us.max(session.waited.as_micros());
@@ -160,8 +160,8 @@ fn pool_counts(snapshots: &[Snapshot]) -> BTreeMap<(String, String), Pool> {
     pools
 }
 
-/// By database and role: clients that do not wait and that do; server connections in use, free and in the making; and
-/// the longest wait in seconds.
+/// By database and role: active and waiting clients; active, idle and connecting server connections; and the longest
+/// wait in seconds.
 pub(crate) fn pool_rows(snapshots: &[Snapshot]) -> Vec<(String, String, [f64; 6])> {
     let row = |((database, user), pool): ((String, String), Pool)| {
         let counts =
@@ -224,7 +224,7 @@ fn pools(overview: &Overview, snapshots: &[Snapshot]) -> Table {
     table
 }
 
-/// The databases that clients have come to, or that an operator has named.
+/// The databases that clients have connected to, or that an operator has named.
 fn known_databases(snapshots: &[Snapshot]) -> BTreeSet<String> {
     let mut known: BTreeSet<String> = BTreeSet::new();
     for snapshot in snapshots {
@@ -335,7 +335,7 @@ fn users(overview: &Overview, snapshots: &[Snapshot]) -> Table {
     table
 }
 
-/// Names and numbers of things, as PgBouncer lists them.
+/// Item names and counts, as PgBouncer lists them.
 fn list(overview: &Overview, snapshots: &[Snapshot]) -> Vec<(&'static str, usize)> {
     let counts = pool_counts(snapshots);
     let users: BTreeSet<&String> = counts.keys().map(|(_, user)| user).collect();
@@ -367,7 +367,7 @@ fn lists(overview: &Overview, snapshots: &[Snapshot]) -> Table {
     table
 }
 
-/// A value of the configuration as a text.
+/// A configuration value as a string.
 fn shown(value: &serde_json::Value) -> Field {
     match value {
         serde_json::Value::Null => None,
@@ -386,7 +386,7 @@ fn config(config: &Config) -> Table {
         let changeable = if reload::is_fixed(&key) { "no" } else { "yes" };
         rows.push([text(key), shown(&value), default, text(changeable)]);
     }
-    // What exporters look for, by PgBouncer's names.
+    // The settings that exporters expect, by their PgBouncer names.
     for (key, value, default, changeable) in [
         ("max_client_conn", config.clients_max, Config::default().clients_max, "yes"),
         ("min_pool_size", config.pool_size_min, Config::default().pool_size_min, "yes"),

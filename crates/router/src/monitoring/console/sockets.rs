@@ -35,7 +35,7 @@ const COLUMNS: [Column; 21] = [
     ("prepared_statements", Int4),
     ("id", Int4),
 ];
-/// What PgBouncer has of a socket's buffers; here they are empty when nobody sends.
+/// PgBouncer's socket buffer columns. Here the buffers are empty while no data is being sent.
 const BUFFERS: [Column; 7] = [
     ("recv_pos", Int4),
     ("pkt_pos", Int4),
@@ -57,7 +57,7 @@ fn columns(buffers: bool) -> Table {
     Table { columns, rows: Vec::new() }
 }
 
-/// As PgBouncer writes a time.
+/// Formats a timestamp as PgBouncer does.
 fn moment(at: SystemTime) -> Field {
     let at = OffsetDateTime::from(at);
     let (date, time) = (at.date(), at.time());
@@ -70,7 +70,7 @@ fn ago(age: Option<Duration>) -> SystemTime {
     age.and_then(|age| now.checked_sub(age)).unwrap_or(now)
 }
 
-/// Something that tells a connection to a server from all others.
+/// A unique identifier of a server connection.
 fn server_name(server: &ServerSnapshot) -> String {
     format!("s{}/{}", server.node, server.pid)
 }
@@ -79,7 +79,7 @@ fn client_name(session: &SessionSnapshot) -> String {
     format!("c{}", session.client.pid)
 }
 
-/// A row but for the columns of buffers.
+/// A row without the buffer columns.
 struct Row {
     standard: Vec<Field>,
     ours: [Field; 4],
@@ -141,7 +141,7 @@ fn client_state(session: &SessionSnapshot) -> &'static str {
     match session.activity {
         Activity::Waiting => "waiting",
         Activity::Active => "active",
-        // To PgBouncer's readers a client between transactions is idle; so is an operator.
+        // For PgBouncer tools, a client between transactions is idle, and so is an operator.
         Activity::Idle => "idle",
     }
 }
@@ -230,7 +230,7 @@ fn put_servers(snapshots: &[Snapshot], states: [&str; 2], buffers: bool, table: 
     }
 }
 
-/// `SHOW SOCKETS`, or those that somebody uses now.
+/// `SHOW SOCKETS`, optionally limited to the active sockets.
 pub(crate) fn sockets(overview: &Overview, snapshots: &[Snapshot], active: bool) -> Table {
     let mut table = columns(true);
     for session in sessions(snapshots) {

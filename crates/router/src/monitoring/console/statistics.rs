@@ -11,10 +11,10 @@ use super::table::{Column, Field, Table, number, text};
 use crate::monitoring::snapshot::Snapshot;
 use crate::servers::account::Totals;
 
-/// The counters in PgBouncer's order: their names in SHOW STATS behind `total_` and `avg_`, in SHOW STATS_TOTALS, and
-/// in SHOW TOTALS behind both.
+/// The counters in PgBouncer's order: their names in SHOW STATS after `total_` and `avg_`, in SHOW STATS_TOTALS, and in
+/// SHOW TOTALS after both prefixes.
 const NAMES: [[&str; 4]; 11] = [
-    // Behind total_, behind avg_, alone, in SHOW TOTALS.
+    // After total_, after avg_, without a prefix, in SHOW TOTALS.
     [
         "server_assignment_count",
         "server_assignment_count",
@@ -33,7 +33,7 @@ const NAMES: [[&str; 4]; 11] = [
     ["bind_count", "bind_count", "bind_count", "bind_count"],
 ];
 
-/// By database: the totals, and what was counted lately in how long.
+/// By database: the totals, and the counts and duration of the last period.
 pub(crate) fn by_database(snapshots: &[Snapshot]) -> BTreeMap<&str, (Totals, Duration, Totals)> {
     let mut databases: BTreeMap<&str, (Totals, Duration, Totals)> = BTreeMap::new();
     for account in snapshots.iter().flat_map(|snapshot| &snapshot.accounts) {
@@ -61,7 +61,7 @@ fn values(totals: &Totals) -> [u64; 11] {
     ]
 }
 
-/// Per second; times per transaction, query, and assignment.
+/// Counts per second, and durations per transaction, query and assignment.
 fn averages(period: Duration, lately: &Totals) -> [u64; 11] {
     let mut averages = values(lately);
     let micros = period.as_micros().max(1);
@@ -80,7 +80,7 @@ fn averages(period: Duration, lately: &Totals) -> [u64; 11] {
     averages
 }
 
-/// The names that PgBouncer's columns have here, for all the life of the agent.
+/// PgBouncer's column names, allocated for the lifetime of the agent.
 fn names(prefix: &str, place: usize) -> impl Iterator<Item = String> {
     NAMES.iter().map(move |names| format!("{prefix}{}", names[place]))
 }
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn averages_are_per_second_and_times_per_what_they_are_of() {
+    fn counts_are_averaged_per_second_and_durations_per_event() {
         let lately = Totals {
             transactions: 20,
             cycles: 40,

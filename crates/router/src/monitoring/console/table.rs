@@ -34,7 +34,7 @@ pub(crate) type Column = (&'static str, Kind);
 /// A value in text; `None` for NULL.
 pub(crate) type Field = Option<String>;
 
-/// A text.
+/// A string value.
 pub(crate) fn text(value: impl Into<String>) -> Field {
     Some(value.into())
 }
@@ -44,7 +44,7 @@ pub(crate) fn number(value: impl ToString) -> Field {
     Some(value.to_string())
 }
 
-/// What a SHOW answers.
+/// The result of a SHOW command.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     pub(crate) columns: Vec<Column>,

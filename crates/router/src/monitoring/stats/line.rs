@@ -4,7 +4,7 @@ use super::{Counts, NodeStatus};
 use crate::config::Endpoint;
 use crate::servers::traffic::FlowCounts;
 
-/// HAProxy's columns in their order, as far as the last that has a meaning here.
+/// HAProxy's columns in order, up to the last one that applies here.
 pub(crate) const COLUMNS: [&str; 83] = [
     "pxname",
     "svname",
@@ -91,7 +91,7 @@ pub(crate) const COLUMNS: [&str; 83] = [
     "dses",
 ];
 
-/// What a line is about; the numbers are HAProxy's.
+/// The type of a line, with HAProxy's numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Frontend = 0,
@@ -99,7 +99,7 @@ pub(crate) enum Kind {
     Server = 2,
 }
 
-/// One line; what is not known stays empty.
+/// One line; unknown values are empty.
 #[derive(Debug)]
 pub(crate) struct Line {
     pub(crate) kind: Kind,
@@ -120,7 +120,7 @@ impl Line {
     }
 
     fn put(&mut self, column: &'static str, value: impl ToString) {
-        // No value of ours has a comma or a quote but for addresses, which have none either.
+        // No value needs quoting: none contains a comma or a quote, not even an address.
         let value = value.to_string().replace([',', '"', '\n'], " ");
         self.values.push((column, value));
     }
@@ -164,7 +164,7 @@ impl Line {
         line.put("dresp", 0);
         line.put("econ", failed);
         line.put("eresp", 0);
-        // As HAProxy says it of a server that lives and is given nothing.
+        // HAProxy's status for a running server that receives no traffic.
         let status = match (seen.unfit, seen.behind_ms) {
             (Some(_), _) => "DOWN",
             (None, Some(_)) => "NOLB",
@@ -209,7 +209,7 @@ impl Line {
         line.put("dresp", 0);
         line.put("econ", failed);
         line.put("eresp", 0);
-        // A backup takes nothing until the cluster has made it the primary.
+        // A backup receives no traffic until it becomes the primary.
         line.put("status", if active > 0 { "UP" } else { "DOWN" });
         line.put("weight", active);
         line.put("act", active);
@@ -225,7 +225,7 @@ impl Line {
         found.map_or("", |(_, value)| value)
     }
 
-    /// As HAProxy writes it, with a comma behind every value.
+    /// The line in HAProxy's format, with a comma after every value.
     pub(crate) fn csv(&self) -> String {
         COLUMNS.iter().map(|column| format!("{},", self.value(column))).collect()
     }

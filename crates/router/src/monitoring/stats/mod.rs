@@ -31,12 +31,12 @@ mod line;
 mod page;
 mod wire_report;
 
-/// The service under which an agent tells its peers what it has counted.
+/// The service through which an agent reports its counters to its peers.
 const SERVICE: &str = "router.stats";
-/// How long another agent may take.
+/// The timeout for another agent's response.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// What one agent has counted, or several together.
+/// The counters of one agent, or the sum over several.
 #[derive(Clone, Debug, Default)]
 struct Report {
     /// The agents whose counters are in it.
@@ -49,14 +49,14 @@ struct Report {
     connect_failures: BTreeMap<u16, u64>,
 }
 
-/// What was counted of an endpoint.
+/// The counters of an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Counts {
     clients: u64,
-    /// The most at once, as it is looked at once a second.
+    /// The peak number of concurrent clients, sampled once per second.
     clients_max: u64,
-    /// How many there may be, on all endpoints together.
+    /// The client limit for all endpoints together.
     limit: u64,
     opened: u64,
     waiting: u64,
@@ -111,7 +111,7 @@ impl Report {
         report
     }
 
-    /// Of this agent and of all others that answer.
+    /// The sum over this agent and all others that respond.
     async fn of_all(overview: &Overview) -> Self {
         let mut report = Self::of(overview).await;
         let Some(peers) = &overview.cluster.peers else { return report };
@@ -135,7 +135,7 @@ impl Report {
 
     fn add(&mut self, other: Self) {
         self.agents.extend(other.agents);
-        // Of an endpoint that this agent has not, nothing is shown.
+        // Endpoints that this agent does not have are omitted.
         for (counts, more) in self.endpoints.iter_mut().zip(&other.endpoints) {
             counts.add(more);
         }
@@ -155,9 +155,9 @@ struct NodeStatus {
     node: NodeId,
     address: String,
     unfit: Option<ExclusionReason>,
-    /// It is not read from since it is too far behind, by so many milliseconds.
+    /// The node is excluded from reads because of this replication lag, in milliseconds.
     behind_ms: Option<u64>,
-    /// It does not serve now and would if the others could not: at the write endpoint all but the primary.
+    /// The node would serve only if the others could not: at the write endpoint, every node but the primary.
     backup: bool,
 }
 
@@ -181,7 +181,7 @@ fn seen(overview: &Overview, endpoint: Endpoint) -> Vec<NodeStatus> {
     state.members.iter().map(of).collect()
 }
 
-/// Tells the peers what this agent has counted.
+/// Serves this agent's counters to its peers.
 pub(crate) fn serve(overview: &Arc<Overview>, peers: &peers::Handle) {
     let overview = Arc::downgrade(overview);
     peers.serve(SERVICE, move |_, _| {
@@ -202,7 +202,7 @@ pub fn routes(handle: Handle) -> Router {
         .route("/stats", get(html))
         .route("/stats;csv", csv.clone())
         .route("/stats;csv;norefresh", csv.clone())
-        // As Telegraf and Datadog ask.
+        // The form that Telegraf and Datadog request.
         .route("/stats/;csv", csv.clone())
         .route("/stats/;csv;norefresh", csv.clone())
         .route("/;csv", csv.clone())
@@ -214,7 +214,7 @@ pub fn routes(handle: Handle) -> Router {
 #[openapi(paths(html, csv))]
 struct Document;
 
-/// What utoipa collects of this file.
+/// The OpenAPI description of this file's routes.
 pub fn document() -> utoipa::openapi::OpenApi {
     Document::openapi()
 }

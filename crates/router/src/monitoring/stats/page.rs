@@ -7,7 +7,7 @@ use super::{Overview, Report};
 
 const STYLE: &str = include_str!("page.css");
 
-/// The columns that people look at, with their headings.
+/// The displayed columns, with their headings.
 const SHOWN: [(&str, &str); 14] = [
     ("status", "status"),
     ("check_desc", ""),
@@ -29,7 +29,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// A number of bytes as people read it.
+/// Formats a byte count in human-readable units.
 fn bytes(text: &str) -> String {
     let Ok(count) = text.parse::<u64>() else { return text.to_owned() };
     let mut value = count as f64;

@@ -8,9 +8,10 @@ use super::{Counts, Report};
 use crate::config::Endpoint;
 use crate::servers::traffic::FlowCounts;
 
-/// The endpoints that every version has: told by their place, as the first versions do, which take no other number.
+/// The endpoints that every version has. They are sent by position, because the earliest versions require exactly
+/// these.
 const BY_PLACE: usize = 2;
-/// All others, told by their names: an agent that does not know one leaves it out.
+/// The other endpoints, which are sent by name. An agent ignores those that it does not know.
 const BY_NAME: [Endpoint; Endpoint::COUNT - BY_PLACE] = [Endpoint::Split];
 
 /// A report as agents exchange it. Missing fields count as zero, and unknown fields are ignored.
@@ -84,12 +85,12 @@ mod tests {
     }
 
     #[test]
-    fn versions_understand_each_other() {
+    fn reports_are_compatible_with_older_and_newer_versions() {
         let text = serde_json::to_string(&WireReport::from(report())).unwrap();
         // The same version.
         let same = Report::from(serde_json::from_str::<WireReport>(&text).unwrap());
         assert_eq!((&same.endpoints, &same.flows), (&report().endpoints, &report().flows));
-        // A first version, both ways.
+        // The earliest format, in both directions.
         let first: LegacyReport = serde_json::from_str(&text).unwrap();
         assert_eq!((first.endpoints[1].clients, first.flows[1][&1].total), (2, 20));
         let text = serde_json::to_string(&first).unwrap();
@@ -98,14 +99,14 @@ mod tests {
         let clients: Vec<u64> = all.endpoints.iter().map(|counts| counts.clients).collect();
         assert_eq!((clients, all.flows[2][&1].total), (vec![2, 4, 3], 30));
         assert_eq!(all.connect_failures[&1], 10);
-        // One without a split endpoint.
+        // A version without a split endpoint.
         let mut few = report();
         few.endpoints.truncate(2);
         few.flows.truncate(2);
         let text = serde_json::to_string(&WireReport::from(few)).unwrap();
         let told = Report::from(serde_json::from_str::<WireReport>(&text).unwrap());
         assert_eq!((told.endpoints.len(), told.endpoints[2]), (3, Counts::default()));
-        // One that has more endpoints and counts more, or less.
+        // A version with more endpoints, and with more or fewer counters.
         let newer = r#"{"agents":[3],"endpoints":[{"clients":7,"what":1},{}],"flows":[{},{"4":{"else":2}}],"new":{},
             "others":{"admin":{"counts":{},"flows":{},"x":1},"split":{"counts":{"clients":9}}}}"#;
         let told = Report::from(serde_json::from_str::<WireReport>(newer).unwrap());

@@ -18,7 +18,7 @@ fn body(channel: &str, payload: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_body_is_read() {
+fn notification_bodies_are_parsed() {
     assert_eq!(parse(&body("a", "x y")), Some((7, "a", &b"x y"[..])));
     assert_eq!(parse(&body("a", "")), Some((7, "a", &b""[..])));
     // A payload may be in any encoding, the name of a channel may not.
@@ -29,7 +29,7 @@ fn a_body_is_read() {
 }
 
 #[test]
-fn what_was_heard_is_cut_at_the_token() {
+fn received_notifications_are_split_at_the_token() {
     let heard =
         || vec![body("a", "1"), body(POST, "8"), body("b", "2"), body(POST, "9"), body("a", "3")];
     let cut = split_at(heard(), POST, 9).unwrap();
@@ -39,7 +39,7 @@ fn what_was_heard_is_cut_at_the_token() {
 }
 
 #[test]
-fn a_channel_is_listened_to_while_somebody_wants_it() {
+fn a_channel_is_listened_to_while_it_has_subscribers() {
     let mut registry = Registry::default();
     registry.join(1, &set(&["a", "b"]), 10);
     registry.join(2, &set(&["b", "c"]), 11);
@@ -51,7 +51,7 @@ fn a_channel_is_listened_to_while_somebody_wants_it() {
     assert_eq!(registry.difference(9), (vec![], vec![]));
     registry.leave(1, None);
     assert_eq!(registry.difference(9), (vec![], vec!["a".to_owned()]));
-    // Wanted again before it was given up.
+    // The channel is needed again before its UNLISTEN.
     registry.join(3, &set(&["a"]), 12);
     assert_eq!(registry.difference(9), (vec![], vec![]));
     registry.leave(2, None);
@@ -73,7 +73,7 @@ fn delivery_begins_and_ends_at_a_token() {
     // More channels of the same client wait for a token of their own.
     registry.join(1, &set(&["a", "b"]), 11);
     assert!(registry.delivers(1, "a") && !registry.delivers(1, "b"));
-    // They are given up, as if they had never been asked for.
+    // They are removed as if they had never been requested.
     registry.leave(1, Some(11));
     assert_eq!((registry.of(1), registry.count_of(1)), (set(&["a"]), 1));
     registry.end_at(1, Some(12));
@@ -96,12 +96,12 @@ struct Model {
     /// What the client's own connection listens to, and how much it has read.
     own: BTreeSet<String>,
     own_at: usize,
-    /// What it has not passed on.
+    /// The notifications that it has not forwarded.
     held: Vec<Vec<u8>>,
     tokens: Token,
     ended: bool,
     got: Vec<String>,
-    /// What the client would have heard on a connection of its own.
+    /// The notifications that the client would have received on a dedicated connection.
     wanted: Vec<String>,
     channels: BTreeSet<String>,
 }
@@ -162,7 +162,7 @@ impl Model {
         let token = self.token();
         self.registry.join(1, &self.own.clone(), token);
         self.noise(noise);
-        // LISTEN begins behind what is in the queue by then.
+        // LISTEN starts after the notifications that are already in the queue.
         let unread = self.queue.len();
         self.read_shared(unread);
         let difference = self.registry.difference(100);
@@ -177,7 +177,7 @@ impl Model {
         self.own.clear();
     }
 
-    /// From the shared connection to one that the client is lent.
+    /// From the shared connection to one that is assigned to the client.
     fn take(&mut self, noise: &[usize]) {
         let token = self.token();
         self.registry.end_at(1, Some(token));
@@ -205,9 +205,9 @@ impl Model {
 }
 
 proptest! {
-    /// Whatever a client begins and ends to listen to, and whenever: nothing is missed, doubled or out of order.
+    /// For any sequence of LISTEN and UNLISTEN, no notification is lost, duplicated or reordered.
     #[test]
-    fn nothing_is_missed_and_nothing_doubled(
+    fn notifications_are_delivered_exactly_once_and_in_order(
         changes in prop::collection::vec(
             (prop::collection::btree_set(0..3_usize, 0..=3), prop::collection::vec(0..3_usize, 0..4), any::<bool>()),
             1..12,

@@ -18,7 +18,7 @@ use crate::session::settings::unsaved::UnsavedState;
 use crate::session::statements::SessionStatements;
 use crate::wire::messages::{self, Failure, HEADER_BYTES};
 
-/// The node is no longer the primary: its open transaction was given up.
+/// The node is no longer the primary, and the open transaction was aborted.
 pub(crate) fn moved(node: NodeId, primary: Option<NodeId>) -> String {
     match primary {
         Some(primary) => format!("the primary is now node {primary}, no longer node {node}"),
@@ -156,7 +156,7 @@ impl ClientStream {
     }
 }
 
-/// A server connection that was lost, as it was last.
+/// The last state of a lost server connection.
 pub(crate) struct LostConnection {
     pub(crate) node: NodeId,
     /// The process id of the server's session.
@@ -217,7 +217,7 @@ impl LostConnection {
         commits && self.traits.has(Flags::WRITES.with(Flags::CALLS))
     }
 
-    /// What the outcome of the lost work is, as far as it is known.
+    /// The error that reports the outcome of the lost work, as far as it is known.
     fn failure(&self, in_flight: bool, why: &str, known: CommitStatus) -> Failure {
         if !in_flight || !self.may_have_committed() {
             return rolled_back(why);

@@ -132,7 +132,7 @@ impl InputBuffer {
         self.batch_open
     }
 
-    /// Whether the client is in the middle of nothing.
+    /// Whether the client is between requests.
     #[inline]
     pub(crate) fn is_between_requests(&self) -> bool {
         !self.batch_open && self.passing == 0

@@ -39,7 +39,7 @@ impl LocalResponder {
         self.failure.is_none() && !self.is_in_error()
     }
 
-    /// Whether the client is between an error and what ends it.
+    /// Whether the client is in an error state that has not been ended yet.
     pub(crate) fn is_in_error(&self) -> bool {
         self.aborted != AbortState::No || self.skipping
     }
@@ -91,13 +91,13 @@ impl LocalResponder {
         }
     }
 
-    /// ReadyForQuery, in the state that the client is in.
+    /// ReadyForQuery with the client's transaction status.
     pub(crate) fn ready(&self, out: &mut Vec<u8>) {
         let status = if self.aborted == AbortState::No { b'I' } else { b'E' };
         out.extend_from_slice(&[b'Z', 0, 0, 0, 5, status]);
     }
 
-    /// Answers a request of this kind with an error.
+    /// Responds to a request of this kind with an error.
     fn answer_with(&mut self, failure: &Failure, tag: u8, out: &mut Vec<u8>) {
         out.extend_from_slice(&failure.error());
         if matches!(tag, b'Q' | b'F') {
@@ -107,8 +107,8 @@ impl LocalResponder {
         }
     }
 
-    /// Answers a request in a transaction that was lost with its server connection: as PostgreSQL does in one that
-    /// has failed, so that nothing meant for the transaction is done outside it.
+    /// Responds to a request in a transaction that was lost with its server connection, as PostgreSQL does in a failed
+    /// transaction, so that no statement meant for the transaction runs outside it.
     fn in_aborted_transaction(
         &mut self,
         tag: u8,
@@ -181,7 +181,7 @@ enum AbortState {
     Yes,
     /// The Parse or Bind of a ROLLBACK has arrived.
     Ending,
-    /// Its COMMIT has.
+    /// The Parse or Bind of a COMMIT has arrived.
     Committing,
 }
 

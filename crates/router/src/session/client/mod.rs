@@ -172,7 +172,7 @@ impl ClientStream {
             || server.trailing_call.is_some()
     }
 
-    /// Whether the client is not in the middle of anything that a Sync must end.
+    /// Whether the client has no open batch that a Sync must end.
     pub(super) fn is_between_requests(&self, server: &Connection) -> bool {
         server.status == b'I' && self.inbox.is_between_requests()
     }

@@ -13,9 +13,9 @@ use crate::session::split::SplitRouting;
 use crate::wire::messages::HEADER_BYTES;
 use crate::wire::request::messages_of;
 
-/// The longest request of the read endpoint that is kept for this, in bytes.
+/// The longest request of the read endpoint that is kept for a retry, in bytes.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
-/// How often one request is repeated.
+/// The maximum number of retries of one request.
 const REPEATS_MAX: u32 = 3;
 
 /// A copy of the current request, kept while it can be retried.
@@ -56,7 +56,7 @@ impl RetryBuffer {
         &self.bytes
     }
 
-    /// Gives the request away.
+    /// Takes the buffered request.
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.possible = false;
         std::mem::take(&mut self.bytes)
@@ -100,7 +100,7 @@ impl ClientStream {
             _ if commit.scope.has_split_request() => self.retry.forbid(),
             (Some(data), Endpoint::Read) if server.status == b'I' => {
                 let bytes_max = match self.pacing.is_guess() {
-                    // On the primary all of it must run.
+                    // The entire request must run again on the primary.
                     true => context.worker.query_bytes_max(),
                     false => REQUEST_BYTES_MAX,
                 };
@@ -141,7 +141,7 @@ impl ClientStream {
         possible
     }
 
-    /// Puts a request whose server was lost back, to be run elsewhere. Whether that was possible.
+    /// Requeues a request whose server was lost, to run on another node. Returns whether that was possible.
     pub(crate) fn requeue_read(&mut self, context: &SessionContext, traits: Flags) -> bool {
         let harms = Flags::WRITES.with(Flags::MAY_SET).with(Flags::MAY_HOLD).with(Flags::BEGIN);
         let again = self.retry.possible

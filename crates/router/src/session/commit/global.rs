@@ -110,13 +110,17 @@ impl CommitState {
             Err(_) => "aborted",
         });
         let mut failure = match result {
-            Ok(node) => return Ok(Some(Ok(node))),
+            Ok(node) => {
+                attempt.shards.violations.clear();
+                return Ok(Some(Ok(node)));
+            }
             Err(failure) => failure,
         };
         let table = failure.violation.as_ref().map(|violation| violation.table.as_str());
         if failure.sqlstate.starts_with("23")
             && attempt.shards.has_upsert(table)
             && !violation::has_key(&failure, attempt.column(2))
+            && !attempt.shards.violations.persists(&failure)
         {
             // The retry finds the row that was inserted concurrently.
             (failure.sqlstate, failure.violation) = ("40001".to_owned(), None);
@@ -131,6 +135,7 @@ impl CommitState {
         attempt: &mut Attempt<'_>,
     ) -> Result<(Arc<dyn TransactionService>, CommitRequest), NotPrepared> {
         let Attempt { context, shards, .. } = *attempt;
+        let locks = shards.row_locks.for_commit().map_err(NotPrepared::Failed)?;
         let Some(Probe::Global { value, has_written, holds_cursor }) = &self.scope.probe else {
             return Err(NotPrepared::NoVote);
         };
@@ -149,22 +154,15 @@ impl CommitState {
         }
         let (cluster, database) = (context.cluster(), &context.account.database);
         let (origin, pid) = (attempt.server.node(), attempt.server.cancel.pid());
-        let (service, name) = match cluster.additional(database) {
-            Some(additional) => {
-                (additional.transactions().await, additional.id().gid_name(database))
-            }
-            None => (
-                cluster.transactions.clone().filter(|_| cluster.is_main(database)),
-                database.clone(),
-            ),
-        };
+        let additional = cluster.additional(database);
+        let name = additional.map_or_else(|| database.clone(), |it| it.id().gid_name(database));
         let not_replicated = || {
             let message = format!(
                 "cannot commit with synapsedb.commit_scope \"{value}\": database \"{database}\" is not replicated"
             );
             failed("0A000", &message, Some(USE_LOCAL))
         };
-        let service = service.ok_or_else(not_replicated)?;
+        let service = context.transactions().await.ok_or_else(not_replicated)?;
         let state = Arc::clone(&cluster.state.borrow());
         let epoch = (context.route().to == Endpoint::Write).then_some(state.epoch);
         if epoch.is_some() && !cluster.is_writer(&state, database, origin) {
@@ -187,7 +185,7 @@ impl CommitState {
                 service.abort(&gid);
             }
         })?;
-        Ok((service, CommitRequest { gid, scope, epoch, votes, pid }))
+        Ok((service, CommitRequest { gid, scope, epoch, votes, pid, locks }))
     }
 
     /// Consumes the intercepted message and a Sync that follows it, and returns the response to them.

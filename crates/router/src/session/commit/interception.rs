@@ -162,14 +162,17 @@ impl Forwarder<'_, '_> {
         }
         match self.probe() {
             None => false,
-            Some(Probe::Global { has_written, holds_cursor, .. })
-                if has_written || holds_cursor =>
+            Some(Probe::Failed) => true,
+            Some(Probe::Local | Probe::Global { has_written: false, holds_cursor: false, .. })
+                if !self.shards.row_locks.precedes_commit() =>
             {
+                true
+            }
+            Some(Probe::Global { .. } | Probe::Local) => {
                 let in_block = self.is_in_block() == Some(true);
                 self.stop = Some(StopReason::GlobalCommit(Commit { traits, in_block }));
                 false
             }
-            Some(Probe::Global { .. } | Probe::Local | Probe::Failed) => true,
         }
     }
 
@@ -177,7 +180,8 @@ impl Forwarder<'_, '_> {
     pub(super) fn must_probe(&self) -> bool {
         let (shards, batch) = (&*self.shards, &self.commit.marking.batch);
         self.commit.may_be_global(self.context, self.settings)
-            || shards.is_distributed() && (batch.executed || shards.has_checks())
+            || shards.is_distributed()
+                && (batch.executed || shards.has_checks() || shards.row_locks.precedes_commit())
     }
 
     /// Keeps a Sync from committing. Returns whether it did; `None` if the Sync must wait for earlier responses.

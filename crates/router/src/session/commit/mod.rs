@@ -11,7 +11,7 @@ pub(super) mod outcome;
 pub(super) mod outcome_marker;
 pub(super) mod scope;
 pub(super) mod unknown_gid;
-mod violation;
+pub(super) mod violation;
 pub(super) mod warnings;
 mod wrapper;
 mod written_table;
@@ -93,8 +93,8 @@ impl CommitState {
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
     }
 
-    /// Whether a request has left a transaction open that this session may not have. What the client has sent meanwhile
-    /// waits for the answer, so that nothing of it runs in that transaction.
+    /// Whether a request has left a transaction open that the session is not allowed to have. Later client input waits
+    /// for the response, so that none of it runs in that transaction.
     pub(super) fn leaves_open(&self, context: &SessionContext, server: &Connection) -> bool {
         server.status != b'I'
             && !self.wrapper.is_active()

@@ -21,19 +21,19 @@ use crate::session::client::connection_loss::LostConnection;
 use crate::session::statements::shared::{Statement, StatementInfo, Statements};
 use crate::session::worker::Worker;
 
-/// The answer to a write is kept back up to this size until it has committed, in bytes.
+/// The response to a write is withheld until the commit, up to this many bytes.
 const HELD_BYTES_MAX: usize = 16 * 1024;
-/// Places for what is under way that a worker keeps for the next ones.
+/// How many allocations for pending commits a worker keeps for reuse.
 const SPARE_MAX: usize = 64;
-/// The first and the longest pause before a node is asked again.
+/// The initial and the maximum delay before a node is queried again.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// How long the others may take to answer when the node of a transaction is given up.
+/// How long the other nodes may take to respond once the transaction's node has been given up.
 const LAST_ASKED_FOR: Duration = Duration::from_millis(100);
 
 /// The markers of a worker.
 pub(crate) struct Markers {
-    /// Another one in each life of the worker.
+    /// Differs for each run of the worker.
     life: u64,
     count: Cell<u64>,
     statement: OnceCell<Rc<Statement>>,
@@ -42,7 +42,7 @@ pub(crate) struct Markers {
     probe_statement: OnceCell<Rc<Statement>>,
     /// Whether outcome markers are written. Endpoint markers always are.
     pub(super) resolves: bool,
-    /// Room for what is under way.
+    /// Reusable allocations for pending commits.
     #[allow(clippy::vec_box, reason = "the boxes are what is used again")]
     spare: RefCell<Vec<Box<PendingCommit>>>,
     cluster: Arc<Cluster>,
@@ -98,7 +98,7 @@ impl Markers {
         Id::new(self.cluster.own, self.life, self.count.get())
     }
 
-    /// Gives it a place, a used one if there is any.
+    /// Stores a pending commit, reusing an allocation if possible.
     pub(super) fn keep(&self, pending: PendingCommit) -> Box<PendingCommit> {
         match self.spare.borrow_mut().pop() {
             Some(mut place) => {
@@ -110,7 +110,7 @@ impl Markers {
         }
     }
 
-    /// Takes a place back.
+    /// Returns an allocation for reuse.
     fn give_back(&self, mut place: Box<PendingCommit>) {
         let mut spare = self.spare.borrow_mut();
         if spare.len() < SPARE_MAX {
@@ -180,7 +180,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// A message passes; `of` is the first byte of its body.
+    /// Records a forwarded message; `of` is the first byte of its body.
     fn note(&mut self, tag: u8, of: Option<u8>) {
         if tag == b'E' {
             self.executes = self.executes.saturating_add(1);
@@ -191,7 +191,7 @@ impl Batch {
         self.count += 1;
     }
 
-    /// The messages that answer a batch of one statement, a COMMIT that has succeeded, up to ReadyForQuery.
+    /// The responses to a batch that consists of one successful COMMIT, up to ReadyForQuery.
     fn committed(&self) -> Option<Vec<&'static [u8]>> {
         let tags = self.tags.get(..self.count)?;
         let statements = |tag| tags.iter().filter(|one| **one == tag).count();
@@ -221,17 +221,17 @@ pub(crate) struct PendingCommit {
     id: Id,
     sent: Instant,
     kind: CommitKind,
-    /// Whether it is known to write: then it was not committed if its marker is nowhere.
+    /// Whether it is known to write, so that a missing marker proves that it did not commit.
     is_proof: bool,
-    /// Whether all that is under way with it is in the transaction of the marker.
+    /// Whether all requests in progress with it belong to the marker's transaction.
     is_all: bool,
-    /// The messages that it was sent with, once their Sync was.
+    /// The messages of its batch, once their Sync has been sent.
     batch: Option<Batch>,
-    /// What of the answer the client has not been given.
+    /// The part of the response that is withheld from the client.
     held: Vec<u8>,
-    /// So many messages of the answer were given to the client; nothing if that is not known.
+    /// The number of response messages sent to the client; `None` if unknown.
     given: Option<usize>,
-    /// So many ReadyForQuery are due before its own.
+    /// The number of ReadyForQuery messages that precede its own.
     ahead: usize,
 }
 
@@ -241,7 +241,7 @@ impl PendingCommit {
         Self { id, sent, kind, is_proof, is_all: true, batch: None, held, given: Some(0), ahead }
     }
 
-    /// Whether the client goes on with the messages that it was sent with.
+    /// Whether the client is still sending the messages of its batch.
     fn is_in_batch(&self) -> bool {
         match self.kind {
             CommitKind::CommitByQuery { .. } => false,
@@ -263,8 +263,8 @@ impl PendingCommit {
         }
     }
 
-    /// The rest of the answer, up to ReadyForQuery, when it has taken effect; nothing if that is not known. Of its
-    /// statements so many were answered.
+    /// The rest of the response up to ReadyForQuery if the commit took effect, given the number of completed
+    /// statements; `None` if the response is unknown.
     pub(crate) fn answer(self, completed: u32) -> Option<Vec<u8>> {
         if self.ahead > 0 {
             return None;
@@ -278,12 +278,12 @@ impl PendingCommit {
         }
     }
 
-    /// What of an answer was not given yet.
+    /// The part of a response that has not been sent yet.
     fn rest(&self, answer: &[&[u8]]) -> Option<Vec<u8>> {
         answer.get(self.given?..).map(<[_]>::concat)
     }
 
-    /// Messages were given to the client.
+    /// Records messages that were sent to the client.
     fn give(&mut self, messages: &[u8], whole: bool) {
         self.given = self.given.filter(|_| whole).map(|before| answers(before, messages));
     }
@@ -294,27 +294,27 @@ impl PendingCommit {
 pub(crate) struct RequestTracker {
     /// Its messages since the last Sync.
     batch: Batch,
-    /// So many of its statements have been completed since the last ReadyForQuery.
+    /// The number of statements completed since the last ReadyForQuery.
     completed: u32,
-    /// All of it begins a transaction block and does not end it.
+    /// The requests in progress begin a transaction block and do not end it.
     opens: bool,
-    /// What was sent with a marker and is not answered.
+    /// The request with a marker whose response is outstanding.
     pending: Option<Box<PendingCommit>>,
 }
 
 impl RequestTracker {
-    /// A message of the extended protocol passes; `of` is the first byte of its body.
+    /// Records a forwarded message of the extended protocol; `of` is the first byte of its body.
     pub(crate) fn message(&mut self, tag: u8, of: Option<u8>) {
         self.batch.note(tag, of);
     }
 
-    /// A Query passes: what was sent before it without a Sync is parted from it.
+    /// Records a forwarded Query, which is separated from earlier messages that lack a Sync.
     pub(crate) fn query(&mut self) {
         self.batch = Batch::default();
     }
 
-    /// A Bind of a statement with these traits comes. Whether it may get a marker, as far as its batch goes: of two
-    /// that end a transaction in one batch neither tells of the other.
+    /// Records a Bind of a statement with these traits. Returns whether its batch allows a marker: if two statements of
+    /// a batch end transactions, the marker of one proves nothing about the other.
     pub(crate) fn bind(&mut self, traits: Flags) -> bool {
         if let Some(pending) = self.pending.as_deref_mut().filter(|one| one.is_in_batch()) {
             pending.is_all = false;
@@ -328,7 +328,7 @@ impl RequestTracker {
         !is_second
     }
 
-    /// An Execute of a portal with a name comes: that is not the one that has the marker.
+    /// Records an Execute of a named portal, which is not the portal with the marker.
     pub(super) fn execute_named(&mut self) {
         if let Some(pending) = self.pending.as_deref_mut().filter(|one| one.is_in_batch()) {
             pending.is_all = false;
@@ -340,7 +340,7 @@ impl RequestTracker {
         self.batch.executes > 0
     }
 
-    /// A Sync passes. If it is `alone`, nothing else is under way and the transaction does not end.
+    /// Records a forwarded Sync. If it is `alone`, nothing else is in progress and the transaction does not end.
     pub(crate) fn sync(&mut self, alone: bool) {
         let batch = std::mem::take(&mut self.batch);
         self.opens = batch.begins && alone;
@@ -349,7 +349,7 @@ impl RequestTracker {
         }
     }
 
-    /// Whether something has a marker already.
+    /// Whether a request already has a marker.
     pub(super) fn is_marked(&self) -> bool {
         self.pending.is_some()
     }
@@ -365,7 +365,7 @@ impl RequestTracker {
         })
     }
 
-    /// This was sent with a marker.
+    /// Records a request that was sent with a marker.
     pub(super) fn mark(&mut self, pending: Box<PendingCommit>) {
         self.pending = Some(pending);
     }
@@ -375,24 +375,24 @@ impl RequestTracker {
         self.completed = self.completed.saturating_add(1);
     }
 
-    /// So many have been since the last ReadyForQuery.
+    /// The number of statements completed since the last ReadyForQuery.
     pub(crate) fn completed(&self) -> u32 {
         self.completed
     }
 
-    /// Whether all of it begins a transaction block and does not end it.
+    /// Whether the requests in progress begin a transaction block and do not end it.
     pub(crate) fn opens(&self) -> bool {
         self.opens
     }
 
-    /// The server connection is lost: what had a marker, and how many statements were completed.
+    /// After a connection loss, returns the request with a marker and the number of completed statements.
     pub(crate) fn lose(&mut self) -> (Option<Box<PendingCommit>>, u32) {
         self.batch = Batch::default();
         (self.pending.take(), std::mem::take(&mut self.completed))
     }
 
-    /// Keeps back what is for the client, while it answers a write that has not committed yet; whether it did. If it is
-    /// `whole`, it begins with a message.
+    /// Withholds output that responds to an uncommitted write, and returns whether it did. If it is `whole`, the output
+    /// starts at a message boundary.
     pub(crate) fn keeps_back(&mut self, onward: &[u8], whole: bool, out: &mut Vec<u8>) -> bool {
         let Some(pending) = self.pending.as_deref_mut() else { return false };
         let room = pending.held.len() + onward.len() <= HELD_BYTES_MAX;
@@ -407,7 +407,7 @@ impl RequestTracker {
         false
     }
 
-    /// A ReadyForQuery came.
+    /// A ReadyForQuery has arrived.
     pub(crate) fn responded(&mut self, markers: &Markers, out: &mut Vec<u8>) {
         (self.completed, self.opens) = (0, false);
         if let Some(pending) = self.pending.as_deref_mut().filter(|pending| pending.ahead > 0) {
@@ -418,7 +418,7 @@ impl RequestTracker {
         }
     }
 
-    /// Finds out what became of what was lost, if it carried a marker.
+    /// Determines the outcome of the lost request, if it carried a marker.
     pub(crate) async fn resolve(
         &self,
         worker: &Worker,
@@ -444,7 +444,7 @@ impl RequestTracker {
             () = tokio::time::sleep(Duration::from_millis(worker.config().resolve_wait_ms)) => {
                 CommitStatus::Unknown
             }
-            // Only its own node could say that it has not committed. The others are asked for a moment longer.
+            // Only its own node could prove an abort. The other nodes are queried a little longer.
             () = async {
                 if !lost.hangs {
                     worker.routes.given_up(origin).await;
@@ -457,7 +457,7 @@ impl RequestTracker {
         match answer {
             CommitStatus::Aborted if !is_proof => CommitStatus::Unknown,
             CommitStatus::Committed(seen) => {
-                // What the session reads next, it reads where this is.
+                // The session's next read must see this commit.
                 if reading.consistency == Consistency::Session {
                     reading.token.advance(origin, seen.lsn);
                 }
@@ -468,8 +468,8 @@ impl RequestTracker {
     }
 }
 
-/// How many messages answer what is under way, after so many `before`: those behind the last ReadyForQuery, without
-/// notices, parameters and notifications.
+/// The number of responses to the current request, given the count `before`: the messages after the last ReadyForQuery,
+/// excluding notices, parameters and notifications.
 fn answers(before: usize, mut messages: &[u8]) -> usize {
     let mut given = before;
     while let Some(&[tag, a, b, c, d]) = messages.first_chunk() {
@@ -484,7 +484,7 @@ fn answers(before: usize, mut messages: &[u8]) -> usize {
     given
 }
 
-/// Asks a node until it knows what became of a transaction whose marker was sent at this instant.
+/// Polls a node until it knows the outcome of a transaction whose marker was sent at this time.
 async fn ask(
     replication: &dyn ReplicationService,
     node: NodeId,
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_is_no_answer() {
+    fn notices_do_not_count_as_responses() {
         let notice = [&b"N\0\0\0\x09SINFO"[..], b"S\0\0\0\x08a\0b\0"].concat();
         assert_eq!(answers(2, &notice), 2);
         let ready = [&notice[..], b"2\0\0\0\x04", b"Z\0\0\0\x05T", &notice].concat();
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_client_has_is_not_said_again() {
+    fn responses_already_sent_to_the_client_are_not_repeated() {
         let messages = [(b'P', 0), (b'B', 0), (b'E', 0)];
         let parts = [&b"1\0\0\0\x04"[..], b"2\0\0\0\x04", COMMITTED];
         for given in 0..=parts.len() {
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_is_answered_as_the_server_would() {
+    fn the_synthesized_commit_response_matches_the_server_response() {
         let by_query = pending(CommitKind::CommitByQuery { chains: false });
         assert!(!by_query.is_in_batch());
         assert_eq!(by_query.answer(0).unwrap(), COMMITTED);
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_of_an_answer_is_not_made_up() {
+    fn no_response_is_synthesized_if_part_of_it_is_unknown() {
         let two = [(b'B', 0), (b'E', 0), (b'B', 0), (b'E', 0)];
         let long = [(b'H', 0); 9];
         for messages in [&two[..], &two[..1], &long[..]] {

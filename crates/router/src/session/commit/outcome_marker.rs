@@ -15,7 +15,7 @@ use crate::servers::account::add;
 use crate::session::upstream::{Forwarder, NOBODY};
 use crate::wire::messages::put_message;
 
-/// What makes a write outside a transaction block more than one transaction, or takes the marker's statement away.
+/// The traits that make an autocommit write span several transactions, or that drop the marker's statement.
 const NOT_PLAIN: Flags = Flags::UTILITY
     .with(Flags::BEGIN)
     .with(Flags::END)
@@ -25,12 +25,13 @@ const NOT_PLAIN: Flags = Flags::UTILITY
 pub(crate) const WROTE: Flags = Flags::WRITES.with(Flags::CALLS);
 
 impl Forwarder<'_, '_> {
-    /// Whether a Query with these traits, after what had those of `before`, is a COMMIT that gets an outcome marker.
+    /// Whether a Query with these traits, after statements with the traits `before`, is a COMMIT that gets an outcome
+    /// marker.
     pub(crate) fn resolves_query(&self, seen: Flags, before: Flags) -> bool {
         let commits = seen.has(Flags::COMMITS) && !seen.has(Flags::SEVERAL);
         let in_block = self.server.status == b'T' && !self.client.inbox.is_batch_open();
-        // What has not been answered may have failed: then the marker fails too, and nobody sees it. But it must not
-        // have ended the transaction: what it was is not told by the marker of another.
+        // If an outstanding request has failed, the marker fails too, and its error is hidden. But that request must
+        // not end the transaction, because the marker of a later transaction does not show its outcome.
         let expected = &self.server.expected;
         let one = expected.is_settled()
             || !expected.is_copying() && !before.has(Flags::END.with(Flags::MAY_RELEASE));
@@ -43,13 +44,12 @@ impl Forwarder<'_, '_> {
         self.precede_query(plan.unwrap_or(Plan::Nothing), controls);
         if plan.is_none() {
             self.mark(CommitKind::CommitByQuery { chains: seen.has(Flags::BEGIN) });
-            // What fails here must not keep the server from the Query.
+            // A failure here must not make the server skip the Query.
             self.hidden_sync();
         }
     }
 
-    /// A Bind of a statement with these traits comes.
-    /// Returns false if it must wait for earlier responses.
+    /// Handles a Bind of a statement with these traits. Returns false if it must wait for earlier responses.
     pub(crate) fn mark_bind(&mut self, portal: &[u8], mut traits: Flags, mut shape: Shape) -> bool {
         if traits.has(Flags::SEVERAL) {
             // A prepared statement is one statement: this END closes BEGIN ATOMIC.
@@ -59,8 +59,8 @@ impl Forwarder<'_, '_> {
             return false;
         }
         let is_first = self.commit.requests.bind(traits);
-        // A portal with a name would outlive the marker's, which has none.
-        // If the commit scope may be global, no marker may precede the probe, which waits for the Execute.
+        // A named portal would outlive the marker's unnamed one. If the commit scope may be global, no marker may
+        // precede the probe, which waits for the Execute.
         let commits = traits.has(Flags::COMMITS) && portal.is_empty() && !self.must_probe();
         let failed = self.server.status == b'E';
         let releases = self.settings.traits().has(Flags::MAY_RELEASE);
@@ -74,8 +74,8 @@ impl Forwarder<'_, '_> {
         true
     }
 
-    /// An Execute comes: one of another portal than the COMMIT's runs behind the marker.
-    /// Returns false if it must wait for earlier responses.
+    /// Handles an Execute. A portal other than the COMMIT's runs after the marker. Returns false if it must wait for
+    /// earlier responses.
     pub(crate) fn mark_execute(&mut self, portal: &[u8]) -> bool {
         if !portal.is_empty() {
             self.commit.requests.execute_named();
@@ -83,7 +83,7 @@ impl Forwarder<'_, '_> {
         self.precede_execute(portal)
     }
 
-    /// A Sync comes. Returns false if it must wait for earlier responses.
+    /// Handles a Sync. Returns false if it must wait for earlier responses.
     pub(crate) fn mark_sync(&mut self) -> bool {
         let Some(is_intercepted) = self.intercept_sync() else { return false };
         if is_intercepted {
@@ -107,7 +107,7 @@ impl Forwarder<'_, '_> {
         true
     }
 
-    /// Whether the transaction under way may have written, and markers be put here.
+    /// Whether the current transaction may have written, and markers can be inserted.
     fn may_mark(&self) -> bool {
         self.settings.traits().has(WROTE)
             && !self.commit.requests.is_marked()
@@ -118,17 +118,17 @@ impl Forwarder<'_, '_> {
             && self.context.worker.markers.may_mark(&self.context.account.database)
     }
 
-    /// Puts the marker in front of the message at hand.
+    /// Inserts the marker before the current message.
     fn mark(&mut self, kind: CommitKind) {
         let statement = self.context.worker.markers.statement(&self.context.worker.statements);
         self.ensure(&statement);
         let id = self.context.worker.markers.next();
         let out = self.splice.output_at(self.at);
         if kind == CommitKind::Write {
-            // The server says how many rows it were before it commits, and not only with the commit.
+            // The server then reports the row count before it commits, rather than with the commit.
             out.put_slice(b"H\0\0\0\x04");
         }
-        // Its answer says that what follows it answers the marker.
+        // Its response signals that the following messages respond to the marker.
         put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
         // Two parameters in text format, of 33 bytes and of one.
         let is_endpoint = self.context.marks_endpoint();

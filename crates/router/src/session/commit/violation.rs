@@ -1,8 +1,10 @@
 //! Reports a constraint violation that a replica has found. The client's own server raises the error, because it knows
 //! the client's privileges and encoding.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
-use synapsedb_cluster::transaction_service::CommitFailure;
+use synapsedb_cluster::transaction_service::{CommitFailure, Violation};
 use synapsedb_pg::wire::backend;
 
 use crate::servers::connection::Connection;
@@ -13,6 +15,27 @@ use crate::wire::messages::{self, error_field};
 const LOCATION: &[u8] = b"WFLR";
 /// Makes `prepare_global.sql` return the unique keys that the transaction has written without an upsert.
 pub(super) const REQUEST_KEYS: &str = "select synapsedb.report_plain_keys() is null";
+
+/// How many attempts in a row must violate a constraint with one key before a concurrent insert is ruled out.
+const ATTEMPTS_MAX: u32 = 3;
+
+/// The violation with which the session's last commits have failed, and their number.
+#[derive(Default)]
+pub(crate) struct Repetitions(RefCell<(Option<Box<Violation>>, u32)>);
+
+impl Repetitions {
+    /// Records a violation, and returns whether retries have failed to avoid it.
+    pub(super) fn persists(&self, failure: &CommitFailure) -> bool {
+        let (last, count) = &mut *self.0.borrow_mut();
+        *count = if *last == failure.violation { *count + 1 } else { 1 };
+        last.clone_from(&failure.violation);
+        *count >= ATTEMPTS_MAX
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.take();
+    }
+}
 
 /// Whether the violating key is in a list of `synapsedb.report_plain_keys()`.
 pub(super) fn has_key(failure: &CommitFailure, keys: &str) -> bool {

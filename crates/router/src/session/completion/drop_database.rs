@@ -13,7 +13,7 @@ use crate::session::worker::Worker;
 
 /// The service under which an agent closes its idle connections to a database.
 const SERVICE: &str = "router.close_idle";
-/// How long another agent may take; PostgreSQL waits for the sessions in a database for five seconds.
+/// The timeout for another agent's response. PostgreSQL waits five seconds for the sessions in a database to end.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// The rounds that cover those five seconds.
 const ROUNDS: u32 = 10;
@@ -34,7 +34,7 @@ pub(crate) fn begin(worker: &Worker, database: String) -> Rc<()> {
     guard
 }
 
-/// Closes the idle connections to a database, here and at the other agents that answer.
+/// Closes the idle connections to a database, on this agent and on all others that respond.
 async fn close_idle(workers: &Workers, cluster: &Cluster, database: &str) {
     let order = AdminCommand::CloseIdle(database.to_owned());
     let others = async {

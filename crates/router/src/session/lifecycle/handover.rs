@@ -56,7 +56,7 @@ pub(crate) struct HandoverState {
 }
 
 impl Session {
-    /// Whether it is to go now; it has no server connection.
+    /// Whether the session, which has no server connection, must be handed over now.
     pub(super) fn must_hand_over(&self) -> bool {
         self.context.entry.is_moving.get()
             && self.context.entry.can_move()
@@ -66,7 +66,7 @@ impl Session {
             && !self.client.inbox.is_discarding()
     }
 
-    /// Leaves it for the next agent.
+    /// Hands the session over to the next agent.
     pub(super) fn hand_over(self: Box<Self>) -> Result<()> {
         let client = Arc::clone(&self.context.entry.client);
         let named = |(setting, value): (OwnSetting, String)| (setting.name().to_owned(), value);
@@ -111,7 +111,7 @@ impl Session {
         Ok(self.context.cluster().handover.leave_session(ticket, self.client.into_socket())?)
     }
 
-    /// Goes on with what the former agent has left.
+    /// Resumes a session that the former agent has handed over.
     pub(crate) fn move_in(worker: Rc<Worker>, io: Socket, mut packed: HandoverState) -> Box<Self> {
         let servers = Rc::clone(&worker.servers);
         let account = servers.account(&packed.client.user, &packed.client.database);
@@ -129,7 +129,7 @@ impl Session {
             dedicated: None,
         });
         if worker.sessions.borrow().contains_key(&packed.client.pid) {
-            // A client of this agent was quicker. This one cannot cancel its statements any more.
+            // A client of this agent already has the ID, so this client can no longer cancel its statements.
             packed.client.pid = worker.next_pid();
         }
         let entry = Rc::new(SessionEntry::new(packed.client, packed.secret));

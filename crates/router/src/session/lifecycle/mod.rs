@@ -72,7 +72,7 @@ enum Phase {
 /// The result of a login that the session completes.
 #[derive(Default)]
 pub(crate) struct Greeting {
-    /// The connection that the client keeps for all its life, and where that leads.
+    /// The client's dedicated connection, and its destination.
     pub(crate) server: Option<(Box<Connection>, Endpoint)>,
 }
 
@@ -127,7 +127,7 @@ impl Session {
         self.routing.begin_with(&self.context, &mut self.split, settings);
     }
 
-    /// Serves the client until one of the two ends it.
+    /// Serves the client until either side ends the session.
     pub(crate) async fn run(mut self: Box<Self>) {
         tracing::debug!(
             endpoint = self.context.entry.client.endpoint.name(),
@@ -300,7 +300,7 @@ impl Session {
     /// Whether a request is waiting that needs a server. Responds to those that need none.
     fn needs_server(&mut self) -> Result<bool, Termination> {
         let (worker, is_classified) = (&self.context.worker, self.split.is_classified());
-        // Half a request must not occupy a server connection.
+        // An incomplete request must not occupy a server connection.
         let has_arrived = |input: &[u8], message_bytes: usize| {
             let max = worker.query_bytes_max();
             input.len() >= message_bytes.min(max)

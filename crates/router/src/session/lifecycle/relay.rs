@@ -56,6 +56,9 @@ impl Session {
                 Ok(progress) => progress,
                 Err(reason) => return Poll::Ready(reason),
             };
+            if self.shards.row_locks.withholds_ready() {
+                return Poll::Ready(StopReason::RowLocks);
+            }
             self.commit.wrapper.send_end(&mut self.client.inbox, server);
             if self.commit.scope.finishes_probe(server) {
                 self.client.inbox.set_fresh(true);
@@ -175,7 +178,7 @@ impl Session {
         stop.map_or(Ok(true), Err)
     }
 
-    /// Whether there may be something to pass on to the server, and room for it there.
+    /// Whether there may be input to forward to the server, and buffer space for it.
     fn may_go_up(&self, cx: &mut Context<'_>, server: &mut Connection) -> Result<bool, StopReason> {
         if !server.unsent.is_empty() || server.io.holds_back() {
             match server.io.poll_unsent(cx, &mut server.unsent) {
@@ -203,6 +206,7 @@ impl Session {
         let Poll::Ready(resumes) = self.commit.warnings.poll_confirmation(cx) else {
             return Ok(false);
         };
+        let resumes = self.shards.row_locks.resumes_input() || resumes;
         if !resumes && server.io.poll_readable(cx).is_pending() {
             return Ok(false);
         }
@@ -283,6 +287,19 @@ impl Session {
         }
     }
 
+    /// Has other nodes lock the rows of the request whose ReadyForQuery is the server's next message.
+    ///
+    /// # Errors
+    /// The server connection of a pinned session was lost.
+    pub(super) async fn confirm_row_locks(&mut self, mut checkout: Checkout) -> Continuation {
+        self.client.retry.forbid();
+        self.shards.release_commits();
+        match self.shards.row_locks.confirm_request(&self.context, &mut checkout.server).await {
+            Ok(()) => Ok(Some(checkout)),
+            Err(error) => self.lose(checkout, &error).await,
+        }
+    }
+
     /// Commits the transaction that the first message of the input ends.
     ///
     /// # Errors
@@ -293,6 +310,20 @@ impl Session {
         mut checkout: Checkout,
     ) -> Continuation {
         let (origin, server) = (checkout.server.node(), &mut *checkout.server);
+        if self.shards.row_locks.precedes_commit() {
+            self.shards.release_commits();
+            match self.shards.row_locks.confirm_commit(&self.context, server).await {
+                Ok(Some(notices)) => {
+                    // The commit is intercepted again, because the locks can require votes.
+                    self.downstream().inject(server, &notices);
+                    self.commit.scope.message_done();
+                    self.client.inbox.set_fresh(true);
+                    return Ok(Some(checkout));
+                }
+                Ok(None) => {}
+                Err(error) => return self.lose(checkout, &error).await,
+            }
+        }
         let (result, responses) =
             self.commit.coordinate(&self.context, &self.shards, commit, server).await;
         let lost = match result {
@@ -304,6 +335,7 @@ impl Session {
             }
             Ok(Some(result)) => {
                 let elsewhere = result.as_ref().ok().copied().filter(|node| *node != origin);
+                self.shards.row_locks.note_global_end(result.as_ref().err());
                 if result.is_ok() {
                     // A function may have written, which the statements do not show.
                     self.settings.add_traits(Flags::WRITES);

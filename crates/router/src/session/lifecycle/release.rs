@@ -157,7 +157,7 @@ impl Session {
     /// Prepares a connection that stays with the client for its next transaction.
     async fn resume_pinned(&mut self, server: &mut Connection) {
         if !Rc::ptr_eq(&server.applied, self.settings.wanted()) {
-            // RESET goes back to what this client began with, not to what the connection's first one did.
+            // RESET must restore this client's initial values, not those of the connection's first client.
             let (guarded, interner) = (server.guarded, &self.context.worker.servers.settings);
             let _ = session_state::restore(server, self.settings.wanted(), guarded, interner).await;
         }
@@ -195,10 +195,11 @@ impl Session {
         Box::pin(self.commit.await_default_scope(context, out, node)).await;
         Box::pin(self.completion.databases.complete(context, out, node)).await;
         self.shards.primary_locks.await_release().await;
+        self.shards.row_locks.await_release().await;
         self.routing.send_token(&mut self.completion.ready, &mut self.client.unsent);
     }
 
-    /// Puts the request back that has turned out to write, for the primary.
+    /// Requeues a request that has turned out to write, to run on the primary.
     pub(super) fn run_again(&mut self, checkout: Checkout) {
         let mut inbox = self.client.retry.take();
         inbox.append(&mut self.client.inbox.take());

@@ -62,6 +62,7 @@ impl Session {
                 Ok(Some(checkout))
             }
             StopReason::Placement(wait) => Box::pin(self.place(wait, checkout)).await,
+            StopReason::RowLocks => Box::pin(self.confirm_row_locks(checkout)).await,
             StopReason::NeedsBracket => {
                 let opened = endpoint_marker::open_bracket_for(&self.context, &mut checkout.server);
                 if let Err(failure) = opened.await {
@@ -224,14 +225,14 @@ impl Session {
         }
     }
 
-    /// The client has gone: what the server still does for it is ended, and a clean connection goes back.
+    /// Handles a client disconnect: cancels its running statement, and releases the connection if it is clean.
     async fn client_lost(&mut self, checkout: Checkout, by: EndedBy) {
         if by == EndedBy::Client && self.is_quiet(&checkout.server) && self.leaves_nothing() {
             self.release(checkout);
             return;
         }
         cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
-        // What the session held is free when the client sees its end, as on a connection to the server itself.
+        // The session's resources are released before the client sees it end, as on a direct connection.
         let Checkout { mut server, pool, flow, since, .. } = checkout;
         server.slot = None;
         server.io.part(&[b'X', 0, 0, 0, 4], self.context.worker.farewell()).await;
@@ -257,6 +258,7 @@ impl Session {
     /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
     /// transaction's outcome.
     pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
+        self.shards.row_locks.note_loss();
         if Box::pin(terminations::is_deliberate(self.context.cluster(), &checkout.server)).await {
             let last = checkout.server.fatal.clone().unwrap_or_default();
             self.close_checkout(checkout);

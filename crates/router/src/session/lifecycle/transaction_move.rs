@@ -98,7 +98,7 @@ impl Session {
         }
     }
 
-    /// Replaces the connection that the session has for its whole life.
+    /// Replaces the session's dedicated connection.
     async fn move_dedicated(
         &mut self,
         mut checkout: Checkout,
@@ -238,10 +238,9 @@ impl Session {
                 }
             }
             ShardWait::Owners => {
-                if !self.shards.place_on(&self.context, checkout.server.node()).await {
-                    return self
-                        .lose(checkout, &"the node has not applied the commits of all shard owners")
-                        .await;
+                if let Err(error) = self.shards.place_on(&self.context, &mut checkout.server).await
+                {
+                    return self.lose(checkout, &error).await;
                 }
             }
         }

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn both_protocols_are_recognized() {
+    fn commit_and_rollback_prepared_are_recognized_in_both_protocols() {
         assert!(request(&[(b'Q', "COMMIT PREPARED 'x'\0")]));
         assert!(request(&[(b'Q', " rollback\nprepared 'x';\0")]));
         let parse = (b'P', "\0commit prepared 'x'\0\0\0");
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_can_do_more_is_not() {
+    fn requests_that_can_run_other_statements_are_not_recognized() {
         assert!(!request(&[(b'Q', "commit\0")]));
         assert!(!request(&[(b'Q', "commit prepared 'x'; delete from t\0")]));
         assert!(!request(&[(b'Q', "/* commit prepared */ delete from t\0")]));

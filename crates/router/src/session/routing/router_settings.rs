@@ -109,7 +109,7 @@ impl Routing {
                 quote::literal(if self.reports_token() { "on" } else { "off" }) + "::text"
             }
             OwnSetting::Token => {
-                // The server's own position is the newest there is, and covers whatever was committed on it.
+                // The server's own position is the latest, and covers everything committed on it.
                 let mut others = self.reading.token.clone();
                 others.remove(server.node());
                 let mut lead = token::to_text(&others);
@@ -161,7 +161,7 @@ impl Routing {
         self.with_lagging_nodes(context, format!("node {}: {why}", server.node()))
     }
 
-    /// With the nodes that are not read from.
+    /// Appends the nodes that are excluded from reads.
     fn with_lagging_nodes(&self, context: &SessionContext, mut text: String) -> String {
         if context.entry.client.endpoint != Endpoint::Write {
             for (node, ms) in context.worker.routes.behind(&context.account.database) {
@@ -175,10 +175,10 @@ impl Routing {
         text
     }
 
-    /// Takes a new value; an empty one is that of the beginning.
+    /// Sets a new value; an empty value restores the initial one.
     ///
     /// # Errors
-    /// It cannot be set so: why.
+    /// The value is invalid.
     fn set_own(
         &mut self,
         context: &SessionContext,
@@ -212,7 +212,7 @@ impl Routing {
         Ok(())
     }
 
-    /// Begins with these values, which were checked.
+    /// Sets these initial values, which have been validated.
     pub(crate) fn begin_with(
         &mut self,
         context: &SessionContext,

@@ -12,10 +12,10 @@ use crate::servers::settings::COMMIT_SCOPE;
 use crate::session::split::classify::Hint;
 use crate::wire::messages::Failure;
 
-/// Settings with their values, as they stood in the packet.
+/// Settings with their values, as given in the packet.
 pub(crate) type StartupSettings = Vec<(OwnSetting, String)>;
 
-/// Takes our settings out of a startup packet.
+/// Removes the router's settings from a startup packet.
 pub(crate) fn take(parameters: &mut Parameters) -> StartupSettings {
     let mut startup_settings = StartupSettings::new();
     parameters.retain_mut(|(name, value)| match (own(name), name.as_str()) {
@@ -53,7 +53,7 @@ fn own(name: &str) -> Option<OwnSetting> {
     all.find(|setting| setting.name().eq_ignore_ascii_case(name))
 }
 
-/// What is left of `options` without our settings: `-c name=value`, `-cname=value` and `--name=value`.
+/// `options` without the router's settings in the forms `-c name=value`, `-cname=value` and `--name=value`.
 fn take_from_options(options: &str, startup_settings: &mut StartupSettings) -> String {
     let mut kept: Vec<&str> = Vec::new();
     let mut words = words(options).into_iter().peekable();
@@ -78,7 +78,7 @@ fn take_from_options(options: &str, startup_settings: &mut StartupSettings) -> S
     kept.join(" ")
 }
 
-/// The words, as PostgreSQL splits them: a backslash takes its meaning from what follows it.
+/// Splits into words as PostgreSQL does: a backslash escapes the next character.
 pub(crate) fn words(options: &str) -> Vec<&str> {
     let (mut words, mut start, mut escaped) = (Vec::new(), None, false);
     for (at, character) in options.char_indices() {
@@ -97,7 +97,7 @@ pub(crate) fn words(options: &str) -> Vec<&str> {
     words
 }
 
-/// Without the backslashes that have kept it together.
+/// Removes the escaping backslashes.
 pub(crate) fn unescaped(value: &str) -> String {
     let (mut out, mut escaped) = (String::with_capacity(value.len()), false);
     for character in value.chars() {
@@ -109,10 +109,10 @@ pub(crate) fn unescaped(value: &str) -> String {
     out
 }
 
-/// Looks whether all of it can be set so.
+/// Validates all settings.
 ///
 /// # Errors
-/// What the client is told.
+/// The error for the client.
 pub(crate) fn check(startup_settings: &StartupSettings, endpoint: Endpoint) -> Result<(), Failure> {
     let checked = startup_settings.iter().try_for_each(|(setting, value)| {
         parse_hint(*setting, value)?.map_or(Ok(()), |hint| hint.check_at(endpoint))
@@ -126,11 +126,11 @@ fn parse_hint(setting: OwnSetting, value: &str) -> Result<Option<Hint>, SettingE
     Ok(Some(hint))
 }
 
-/// Where a session goes that keeps its first connection for all its life: to the primary or to a reader, and if
-/// `synapsedb.route` names a node, there.
+/// The route of a session with a dedicated connection: the primary or a reader, or the node that `synapsedb.route`
+/// names.
 ///
-/// At the split endpoint it belongs to the primary whatever was said, since it may write; a replication session does
-/// not, and goes where it was told to.
+/// At the split endpoint such a session always goes to the primary, because it may write. A replication session does
+/// not write, and goes to the requested node.
 pub(crate) fn place(
     startup_settings: &StartupSettings,
     endpoint: Endpoint,
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn our_settings_are_taken_out_of_a_packet() {
+    fn router_settings_are_removed_from_the_startup_packet() {
         let token = "synapsedb.token";
         for (options, found, rest) in [
             ("", &[] as &[(&str, &str)], None),
@@ -171,7 +171,7 @@ mod tests {
             ("-csynapsedb.token=1=0/5 -c a=b", &[(token, "1=0/5")], Some("-c a=b")),
             ("-c synapsedb.token=a\\ \\\\b x", &[(token, "a \\b")], Some("x")),
             ("-c", &[], Some("-c")),
-            // Others of the class are the server's.
+            // Other settings with this prefix belong to the server.
             ("-c synapsedb.durability=quorum", &[], Some("-c synapsedb.durability=quorum")),
         ] {
             let (startup_settings, left) = taken(options);
@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_options_are_split(options in "[-c=a\\\\ .\u{e4}]{0,40}") {
+        fn options_without_router_settings_are_unchanged(options in "[-c=a\\\\ .\u{e4}]{0,40}") {
             let (startup_settings, left) = taken(&options);
             prop_assert!(startup_settings.is_empty());
             prop_assert_eq!(left.unwrap_or_default(), options);

@@ -53,7 +53,7 @@ impl Routing {
         self.reading.settled = false;
     }
 
-    /// The server was lost: if a write on it was acknowledged before, its place is not known any more.
+    /// The server was lost, so the LSN of any write that it had acknowledged is now unknown.
     pub(crate) fn connection_closed(&mut self, context: &SessionContext, server: NodeId) {
         if std::mem::take(&mut self.has_written)
             && context.may_read_elsewhere()

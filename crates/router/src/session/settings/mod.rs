@@ -123,7 +123,7 @@ impl ClientSettings {
         session_state::restore(new, self.wanted(), false, interner).await
     }
 
-    /// Whether the session's transactions only read, unless they say otherwise.
+    /// Whether the session's transactions are read-only by default.
     pub(super) fn reads_only(&self) -> bool {
         self.reported
             .values()

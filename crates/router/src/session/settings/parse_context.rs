@@ -12,9 +12,9 @@ use crate::servers::settings::Settings;
 use crate::session::statements::named::ClientStatements;
 use crate::session::statements::shared::{ParseContext, Statement, StatementInfo, Statements};
 
-/// Longer texts that set something are not kept.
+/// Longer statements that change settings are not kept.
 const TEXT_BYTES_MAX: usize = 256;
-/// What was set by text for a transaction has this name, which no setting has.
+/// The pseudo-setting that holds the statements that changed settings for a transaction. No real setting has this name.
 const BY_TEXT: &str = "";
 
 /// The parse context of a session.
@@ -34,7 +34,7 @@ enum LocalChange {
     Unknown,
 }
 
-/// Those of the settings that decide what a text means.
+/// The settings that affect parsing.
 fn decisive(settings: &Settings) -> Settings {
     let decisive = settings.iter().filter(|(name, _)| parse_settings::is_decisive(name));
     decisive.map(|(name, value)| (name.clone(), value.clone())).collect()
@@ -60,10 +60,10 @@ impl ParseState {
         self.local = Some(LocalChange::Unknown);
     }
 
-    /// A text passes that may change how those behind it are understood.
+    /// Records a statement that may change how later statements are parsed.
     pub(crate) fn note_change(&mut self, statements: &Statements, text: &[u8], seen: Flags) {
         let sets = seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
-        // To a savepoint: what was set since is not any more.
+        // A rollback to a savepoint reverts the settings changed since.
         let returns = self.local.is_some()
             && !seen.has(Flags::END)
             && text

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use synapsedb_cluster::shard_service::Catalog;
+use synapsedb_cluster::shard_service::{Catalog, Key};
 use synapsedb_core::shard::Shard;
 use synapsedb_core::shard::key::KeyType;
 use synapsedb_pg::sql::effects::{self, Effect, Item};
-use synapsedb_pg::sql::targets::{Target, Value};
+use synapsedb_pg::sql::targets::{ConditionalUpsert, Target, Value};
 
 use super::bind::{Datum, Parameters};
 use super::cache::StatementCache;
+use super::row_locks::{Events, FOR_UPDATE};
 use super::statement::{Command, Kind, Statement};
 
 /// What some statements require.
@@ -26,11 +27,19 @@ pub(crate) struct Demand {
     pub(crate) digest: Option<u64>,
     /// They are correct only on the primary.
     pub(crate) needs_primary: bool,
-    pub(crate) may_take_advisory_lock: bool,
     /// They use the time at which the transaction started.
     pub(crate) uses_start_time: bool,
-    /// The rows that they lock, as elements of the argument of `synapsedb.claim_row_locks()`.
+    /// The rows that they lock, as elements of the argument of `synapsedb.locked_tables()`.
     pub(crate) row_locks: BTreeSet<String>,
+    /// The same for the rows that upserts lock without changing them.
+    pub(crate) conflict_locks: Vec<String>,
+    /// If present, receives the same for the rows that they can change or lock, each with the mode of its lock.
+    pub(crate) ranges: Option<Vec<(String, u8)>>,
+    /// They can lock any row or table.
+    pub(crate) locks_any: bool,
+    pub(super) events: Events,
+    /// Whether the transaction is certain to keep its first snapshot, if they affect that.
+    pub(crate) keeps_snapshot: Option<bool>,
     /// A distributed table that they lock.
     pub(crate) table_lock: Option<String>,
     /// They call a routine that ends transactions.
@@ -65,15 +74,37 @@ impl Demand {
         parameters: &Parameters<'_>,
     ) {
         match statement.kind(catalog) {
-            Kind::Setup { is_serializable, key } => {
+            Kind::Setup { is_serializable, key, keeps_snapshot, is_savepoint, is_reset } => {
+                self.keeps_snapshot = keeps_snapshot.or(self.keeps_snapshot);
+                self.events.sets_savepoint |= is_savepoint;
+                self.events.sets_late_savepoint |= *is_savepoint && self.events.commands > 0;
+                self.events.may_reset_settings |= is_reset;
                 self.needs_primary |= *is_serializable;
                 self.key = key.clone().or(self.key.take());
             }
-            Kind::End => {}
+            Kind::End { is_partial: true } => self.events.rolls_back = true,
+            Kind::End { is_partial: false } => {
+                (self.events.ends, self.events.is_ending) = (true, true);
+                self.keeps_snapshot = Some(false);
+            }
             Kind::Command(command) => {
                 self.needs_primary |= command.needs_primary;
                 self.uses_start_time |= command.uses_start_time;
                 self.add_effects(catalog, command, parameters);
+                if let Some(ranges) = &mut self.ranges {
+                    let range =
+                        |it: &Target, mode| (claim(Some(&it.table), &it.columns, parameters), mode);
+                    let written = statement.written().zip(command.write_mode);
+                    ranges.extend(written.map(|(target, mode)| range(target, mode)));
+                    ranges.extend(command.locked.iter().map(|target| range(target, FOR_UPDATE)));
+                }
+                for upsert in &command.upserts {
+                    let columns = conflict_columns(catalog, upsert);
+                    for table in catalog.objects.tables_of(&upsert.table) {
+                        let columns = if table == upsert.table { &columns[..] } else { &[] };
+                        self.conflict_locks.push(conflict_claim(table, columns, parameters));
+                    }
+                }
                 if !self.writes && self.shard.is_none() {
                     let shard = self.key_shard(catalog, statement, &command.locked, parameters);
                     self.digest.get_or_insert(command.digest);
@@ -86,17 +117,30 @@ impl Demand {
 
     fn add_effects(&mut self, catalog: &Catalog, command: &Command, parameters: &Parameters<'_>) {
         let Command { effects, locked, .. } = command;
-        let is_node_local = effects.has(&[Effect::NodeLocal, Effect::Unknown]);
-        self.needs_primary |= is_node_local;
-        self.may_take_advisory_lock |= is_node_local;
+        self.needs_primary |= effects.has(&[Effect::NodeLocal, Effect::Unknown]);
+        let events = &mut self.events;
+        (events.commands, events.is_ending) = (events.commands + 1, false);
+        events.runs_code |= command.runs_code;
+        events.policy = events.policy.max(command.policy);
+        events.has_cursor |=
+            command.is_declare || command.runs_code || catalog.has_deferred_triggers;
+        events.opens_portal |= command.is_declare;
+        events.fetches |= command.is_fetch;
+        events.digest.get_or_insert(command.digest);
+        events.may_reset_settings |=
+            effects.has(&[Effect::Sets, Effect::SetsComputed, Effect::Unknown]);
         self.commits |= effects.has(&[Effect::Commits]);
         if effects.has(&[Effect::LocksAny]) {
+            self.locks_any = true;
             self.row_locks.insert(claim(None, &[], parameters));
         }
         for item in effects.items() {
             match item {
                 Item::RowLock(table) => {
                     _ = self.row_locks.insert(claim(Some(table), &[], parameters))
+                }
+                Item::ConflictLock(table) => {
+                    self.conflict_locks.push(conflict_claim(table, &[], parameters))
                 }
                 Item::TableLock(table) if catalog.keys.contains_key(&**table) => {
                     self.table_lock = Some(table.to_string())
@@ -137,14 +181,42 @@ impl Demand {
     }
 }
 
+/// The first value that a statement gives for the shard key.
+fn key_value<'a>(key: &Key, target: &'a Target) -> Option<&'a Value> {
+    let named = target.columns.iter().find(|(name, _)| *name == key.column);
+    named.and_then(|(_, values)| values.first()).or_else(|| target.row.get(key.position)?.as_ref())
+}
+
+/// The values that the rows which conflict with an upsert must have.
+fn conflict_columns(catalog: &Catalog, upsert: &ConditionalUpsert) -> Vec<(String, Vec<Value>)> {
+    let key = catalog.keys.get(&upsert.table);
+    // Every unique constraint of such a table includes the shard key.
+    let implied = key.filter(|key| key.has_local_writes).map(|key| &key.column);
+    let values = |column: &String| {
+        let position = match upsert.columns.is_empty() {
+            true => key.filter(|key| key.column == *column)?.position,
+            false => upsert.columns.iter().position(|name| name.as_ref() == Some(column))?,
+        };
+        let values = upsert.rows.iter().map(|row| row.get(position)?.clone());
+        Some((column.clone(), values.collect::<Option<Vec<_>>>().filter(|it| !it.is_empty())?))
+    };
+    upsert.arbiter.iter().chain(implied).filter_map(values).collect()
+}
+
+/// Like [`claim`], for the rows that an upsert has locked. An empty name stands for every table.
+fn conflict_claim(
+    table: &str,
+    columns: &[(String, Vec<Value>)],
+    parameters: &Parameters<'_>,
+) -> String {
+    let mut json = claim(Some(table).filter(|name| !name.is_empty()), columns, parameters);
+    json.insert_str(json.len() - 1, ",\"upsert\"");
+    json
+}
+
 fn shard_of(catalog: &Catalog, target: &Target, parameters: &Parameters<'_>) -> Option<Shard> {
     let key = catalog.keys.get(&target.table)?;
-    let named = target
-        .columns
-        .iter()
-        .find(|(name, _)| *name == key.column)
-        .and_then(|(_, values)| values.first());
-    match parameters.get(named.or_else(|| target.row.get(key.position)?.as_ref())?)? {
+    match parameters.get(key_value(key, target)?)? {
         Datum { bytes, is_binary: true } => key.r#type.shard_of_binary(bytes),
         Datum { bytes, is_binary: false } => key.r#type.shard_of_text(bytes),
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use synapsedb_cluster::shard_service::Catalog;
-use synapsedb_core::shard::{Shard, ShardSet};
+use synapsedb_core::shard::Shard;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::ShardState;
@@ -18,14 +18,6 @@ use crate::session::moves::history::EFFECTS;
 use crate::session::routing::Routing;
 use crate::session::upstream::Forwarder;
 use crate::wire::request::messages_of;
-
-/// A transaction has started without waiting for the other owners.
-pub(super) struct DeferredWait {
-    /// It must see the commits that were acknowledged before this time.
-    pub(super) since: Instant,
-    /// The shards that were current then.
-    shards: ShardSet,
-}
 
 /// Whether a transaction is on an owner to which it is not bound. It leaves before it becomes unable to move.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -100,19 +92,16 @@ impl Forwarder<'_, '_> {
         };
         let (node, in_block) = (self.server.node(), self.is_in_block_after(access));
         let transaction = &mut self.shards.transaction;
-        let (since, shards) = match &transaction.deferred {
-            _ if access.writes && !in_block => return false,
-            Some(deferred) => (deferred.since, deferred.shards),
-            None => (Instant::now(), service.leased_shards(database, node, catalog)),
-        };
-        if !access.shards.without(shards).is_empty() {
+        if access.writes && !in_block
+            || !access.shards.without(service.leased_shards(database, node, catalog)).is_empty()
+        {
             return false;
         }
-        if in_block && transaction.deferred.is_none() {
+        if in_block && !transaction.has_round && transaction.deferred.is_none() {
+            transaction.deferred = Some(Instant::now());
             service.start_catch_up(database, node);
-            transaction.deferred = Some(DeferredWait { since, shards });
         }
-        transaction.owes_wait |= access.writes;
+        transaction.owes_wait |= access.writes && !transaction.has_round;
         true
     }
 
@@ -124,7 +113,7 @@ impl Forwarder<'_, '_> {
             && !demand.needs_primary
             && transaction.visit != Visit::Over
             && !transaction.is_bound
-            && !transaction.has_caught_up
+            && !transaction.has_round
             && self.is_unread()
             && (!self.is_in_block_after(access) || self.may_run_on_visit(demand, Some(access)))
             && !self.context.worker.schema.is_recent()

@@ -14,28 +14,30 @@ mod primary_locks;
 pub(super) mod remote;
 mod remote_shards;
 pub(super) mod request;
+mod rounds;
+mod row_locks;
 mod row_versions;
 mod statement;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use synapsedb_cluster::shard_service::Catalog;
-use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::Shard;
+use synapsedb_core::state::Level;
 use synapsedb_cross_shard::Permit;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::traits::{Flags, contains};
 use synapsedb_pg::sql::{commits, targets};
 
+use super::commit::violation::Repetitions;
 use super::context::SessionContext;
-use super::routing::router_settings::raise;
-use crate::config::Endpoint;
-use local::{DeferredWait, Visit};
+use local::Visit;
 use remote::Wait;
 
-/// The SQLSTATE of the message with which the server reports that a transaction needs votes.
+/// The SQLSTATE of the message with which the server reports that a transaction needs votes, or, if the message
+/// names a column, row locks on other nodes.
 pub(super) const NEEDS_VOTES: &str = "SY004";
 /// The hint for a transaction that needs votes and cannot be prepared.
 pub(super) const HINT: &str = "The transaction needs two-phase commit for its shards. Run this statement in a \
@@ -51,6 +53,8 @@ pub(crate) struct ShardState {
     transaction: Transaction,
     message: Message,
     pub(super) primary_locks: primary_locks::PrimaryLocks,
+    pub(super) row_locks: row_locks::RowLocks,
+    pub(super) violations: Repetitions,
     /// The rows that the statements of SQL's PREPARE lock.
     prepared_locks: BTreeSet<String>,
     channels: BTreeSet<Arc<str>>,
@@ -63,13 +67,20 @@ pub(crate) struct ShardState {
 /// What is known about the current transaction.
 #[derive(Default)]
 struct Transaction {
-    /// Its node has caught up since it began or last requested a lock.
+    /// Its node has caught up for the current request, or for its snapshot if it keeps that.
     has_caught_up: bool,
-    deferred: Option<DeferredWait>,
+    /// Its node has caught up at least once.
+    has_round: bool,
+    /// When it started without waiting for the other owners. Its commit must follow the commits before that time.
+    deferred: Option<Instant>,
     /// It has written before its node had caught up.
     owes_wait: bool,
     /// It may have chosen another isolation level than `READ COMMITTED`.
     may_keep_snapshot: bool,
+    /// Whether it is certain to keep its first snapshot, once that is known.
+    keeps_snapshot: Option<bool>,
+    /// It has run a statement that takes a snapshot.
+    has_snapshot: bool,
     visit: Visit,
     /// It stays on its node.
     is_bound: bool,
@@ -78,7 +89,12 @@ struct Transaction {
     routed_by: Option<u64>,
     /// The value that it has given to `synapsedb.shard_key`.
     key: Option<Vec<u8>>,
-    row_locks: BTreeSet<String>,
+    /// The rows that it locks while an agent of an earlier release is a member. They are written before the commit.
+    claimed_rows: BTreeSet<String>,
+    /// Its computed SQL may have locked a distributed table.
+    may_lock_tables: bool,
+    /// One of its statements names `setval`.
+    sets_sequence: bool,
     /// Deferred triggers may be pending.
     has_deferred_triggers: bool,
     remote: remote::Remote,
@@ -88,6 +104,7 @@ struct Transaction {
 #[derive(Default)]
 struct Message {
     stage: Stage,
+    has_noted_execute: bool,
     lock: primary_locks::Attempt,
     /// If it is a CALL or DO, it must run in a transaction block, whose commit can be intercepted.
     wraps_routine: bool,
@@ -122,7 +139,7 @@ pub(crate) enum ShardWait {
 impl Transaction {
     /// The next statement must see the commits that have been acknowledged by then.
     fn expire_catch_up(&mut self) {
-        (self.has_caught_up, self.deferred) = (false, None);
+        (self.has_caught_up, self.has_round, self.deferred) = (false, false, None);
     }
 
     /// Records the settings that restrict shard-local statements.
@@ -137,14 +154,21 @@ impl Transaction {
 impl ShardState {
     /// Whether [`Self::take_checks`] returns anything.
     pub(super) fn has_checks(&self) -> bool {
-        self.transaction.has_deferred_triggers || !self.transaction.row_locks.is_empty()
+        let transaction = &self.transaction;
+        transaction.has_deferred_triggers
+            || transaction.may_lock_tables
+            || !transaction.claimed_rows.is_empty()
+            || self.row_locks.needs_votes()
     }
 
     /// The statements that complete the transaction's writes, after which the server knows the required votes.
     pub(super) fn take_checks(&mut self) -> Vec<String> {
         let triggers = std::mem::take(&mut self.transaction.has_deferred_triggers)
             .then(|| "set constraints all immediate".to_owned());
-        let locks = Vec::from_iter(std::mem::take(&mut self.transaction.row_locks)).join(",");
+        if triggers.is_some() && self.has_deferrable_triggers() {
+            self.row_locks.note_deferred_triggers();
+        }
+        let locks = Vec::from_iter(std::mem::take(&mut self.transaction.claimed_rows)).join(",");
         let claim = || {
             format!("select synapsedb.claim_row_locks({})", quote::literal(&format!("[{locks}]")))
         };
@@ -152,7 +176,13 @@ impl ShardState {
             && self.transaction.remote.has_routine
             && self.has_deferrable_triggers();
         let permit = has_routine.then(|| Permit::ROUTINES_SQL.to_owned());
-        permit.into_iter().chain(triggers).chain((!locks.is_empty()).then(claim)).collect()
+        let tables = std::mem::take(&mut self.transaction.may_lock_tables)
+            .then(|| "select synapsedb.check_table_locks()".to_owned());
+        let claims = (!locks.is_empty()).then(claim);
+        [permit, triggers, tables, claims, self.row_locks.take_vote_check()]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Whether the database has distributed tables.
@@ -161,7 +191,30 @@ impl ShardState {
     }
 
     pub(super) fn has_row_locks(&self) -> bool {
-        !self.transaction.row_locks.is_empty()
+        let transaction = &self.transaction;
+        self.row_locks.has_any()
+            || transaction.may_lock_tables
+            || !transaction.claimed_rows.is_empty()
+    }
+
+    /// The server has listed a row that other nodes must lock.
+    pub(super) fn note_lock_request(&mut self, context: &SessionContext) {
+        if has_lock_sessions(context) {
+            self.row_locks.note_request();
+        }
+    }
+
+    /// Whether other nodes still hold locks of the transaction that has just ended.
+    pub(super) fn is_releasing_locks(&self) -> bool {
+        self.primary_locks.is_releasing() || self.row_locks.is_releasing()
+    }
+
+    /// The server has responded to all requests, and reports this status.
+    pub(super) fn responded(&mut self, status: u8) {
+        self.transaction.remote.responded();
+        let Transaction { has_caught_up, keeps_snapshot, has_snapshot, .. } = &mut self.transaction;
+        *has_caught_up &= *has_snapshot && *keeps_snapshot == Some(true);
+        self.row_locks.responded(status);
     }
 
     pub(super) fn wraps_routine(&self) -> bool {
@@ -187,15 +240,9 @@ impl ShardState {
 
     /// The transaction has started again on another node.
     pub(super) fn note_move(&mut self) {
+        self.row_locks.note_move();
+        self.transaction.has_snapshot = false;
         self.transaction.expire_catch_up();
-    }
-
-    /// Places the current message on `node`, once that node has caught up. Returns false if it has not, and the
-    /// transaction therefore must not commit its writes.
-    pub(super) async fn place_on(&mut self, context: &SessionContext, node: NodeId) -> bool {
-        let is_placed = self.await_owners(context, node).await;
-        self.message.stage = if is_placed { Stage::Placed } else { Stage::Unplaced };
-        !self.transaction.owes_wait
     }
 
     /// Discards the state of a transaction that has ended.
@@ -203,6 +250,7 @@ impl ShardState {
         (self.transaction, self.message) = Default::default();
         context.entry.uses_shard_map.set(false);
         self.primary_locks.start_release(context);
+        self.row_locks.end_transaction();
     }
 
     /// Has the notifications of the channels that a query string listens to relayed from the other nodes.
@@ -228,50 +276,9 @@ impl ShardState {
     fn has_deferrable_triggers(&self) -> bool {
         self.catalog.as_ref().is_some_and(|catalog| catalog.has_deferred_triggers)
     }
+}
 
-    /// Returns false if the node no longer takes writes.
-    async fn await_owners(&mut self, context: &SessionContext, node: NodeId) -> bool {
-        let (cluster, started) = (Arc::clone(context.cluster()), Instant::now());
-        let (Some(service), Some(database)) = (&cluster.shards, context.database_id()) else {
-            return true;
-        };
-        let mut state = cluster.state.clone();
-        loop {
-            let since = self
-                .transaction
-                .deferred
-                .take()
-                .map_or_else(Instant::now, |deferred| deferred.since);
-            let result = tokio::select! {
-                biased;
-                result = service.catch_up_to(database, node, since) => result,
-                _ = state.wait_for(|state| !state.is_writer(database, node)) => {
-                    Err(anyhow::anyhow!("it no longer takes writes"))
-                }
-            };
-            match result {
-                Ok(catalog) => {
-                    (self.catalog, self.transaction.has_caught_up) = (Some(catalog), true);
-                    self.transaction.owes_wait = false;
-                }
-                Err(error)
-                    if started.elapsed() >= context.worker.config().node_wait(Endpoint::Write) =>
-                {
-                    let message = format!(
-                        "node {node} has not applied the commits of all shard owners: {error:#}"
-                    );
-                    self.message.refusal = Some(raise("40001", &message, NOT_EXECUTED, RETRY));
-                }
-                Err(_) => {
-                    tokio::time::sleep(Duration::from_millis(context.worker.config().retry_ms))
-                        .await;
-                    if cluster.state.borrow().is_writer(database, node) {
-                        continue;
-                    }
-                    return false;
-                }
-            }
-            return true;
-        }
-    }
+/// Whether all agents can lock rows for the transactions of other nodes.
+fn has_lock_sessions(context: &SessionContext) -> bool {
+    context.cluster().state.borrow().level >= Level::CONTAINMENT
 }

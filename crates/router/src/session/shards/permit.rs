@@ -11,7 +11,7 @@ use super::bind::Parameters;
 use crate::servers::connection::{Connection, RoutinePlans};
 use crate::session::statements::shared::StatementInfo;
 use crate::session::upstream::Forwarder;
-use crate::wire::messages::{error_field, with_error_field};
+use crate::wire::messages::{self, error_field, with_error_field};
 
 /// The start of the message of `synapsedb.reject_unplanned()`.
 const UNPLANNED: &[u8] = b"Mcannot use partially stored table ";
@@ -46,6 +46,16 @@ impl ShardState {
             && body.split(|byte| *byte == 0).any(|field| field.starts_with(UNPLANNED))
         {
             return Some(with_error_field(body, b'C', "0A000"));
+        }
+        // A retry would set the sequence back again.
+        if self.transaction.sets_sequence
+            && (error_field(body, b'C'), error_field(body, b'c'))
+                == (Some("40001"), Some("sequence"))
+        {
+            let message =
+                "cannot insert into a partially stored table after setting its sequence back";
+            let hint = "Commit the call of setval() first. The agent then moves the sequence to unused values.";
+            return Some(messages::error("0A000", message, error_field(body, b'M'), Some(hint)));
         }
         self.plan_error(body)
     }

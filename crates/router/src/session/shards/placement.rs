@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use synapsedb_cluster::lock_service::RowRange;
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
 use synapsedb_pg::sql::prepared_names;
@@ -12,7 +13,7 @@ use super::bind::Parameters;
 use super::demand::Demand;
 use super::local::Visit;
 use super::request::LocalAccess;
-use super::{ShardWait, Stage};
+use super::{ShardWait, Stage, has_lock_sessions};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
@@ -27,6 +28,9 @@ const REMEMBERED_MAX: usize = 10_000;
 impl Forwarder<'_, '_> {
     /// Handles a message. Returns `None` if it continues as usual.
     pub(crate) fn place_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+        if tag == b'E' && !std::mem::replace(&mut self.shards.message.has_noted_execute, true) {
+            self.shards.row_locks.note_execute();
+        }
         // Only the first message of a request can wait.
         let has_deferred =
             self.shards.transaction.deferred.is_some() || self.shards.transaction.owes_wait;
@@ -108,8 +112,16 @@ impl Forwarder<'_, '_> {
         let is_rollback = |traits: Flags| traits.has(Flags::END) && !traits.has(Flags::COMMITS);
         let waits = transaction.owes_wait && (demand.reads || !self.all_statements(is_rollback))
             || demand.reads && !transaction.has_caught_up && !self.routing.has_own_consistency();
-        (waits && !access.is_some_and(|access| !is_settled && self.defers_wait(catalog, access)))
-            .then_some(ShardWait::Owners)
+        let is_retry = self.shards.row_locks.is_retry(demand.digest, self.server.node());
+        if !(is_retry && demand.reads)
+            && (!waits
+                || access.is_some_and(|access| !is_settled && self.defers_wait(catalog, access)))
+        {
+            return None;
+        }
+        // A statement must see later commits than a commit must follow.
+        self.shards.transaction.deferred.take_if(|_| demand.reads);
+        Some(ShardWait::Owners)
     }
 
     /// The move that must precede the request, if any.
@@ -147,6 +159,8 @@ impl Forwarder<'_, '_> {
     fn scan_request(&mut self, catalog: &Arc<Catalog>) -> Demand {
         let cache = &self.context.worker.shard_statements;
         let (mut demand, mut at, mut parsed) = (Demand::default(), self.at, Vec::new());
+        let ends_block =
+            |parse: &[u8]| self.context.worker.traits(statements::text(parse)).has(Flags::END);
         demand.key = self.shard_key().map(<[u8]>::to_vec);
         while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
             let body = self.received(at, length);
@@ -168,8 +182,10 @@ impl Forwarder<'_, '_> {
                     demand.add(cache, catalog, statements::text(parse), &parameters);
                     demand.reads |= parse.is_empty();
                 }
-                // Parsing takes the snapshot of a transaction block.
-                b'S' if parsed.is_empty() || self.server.status == b'I' => return demand,
+                // Parsing takes the snapshot of a transaction block, except for the statement that ends it.
+                b'S' if self.server.status == b'I' || parsed.iter().all(|it| ends_block(it.1)) => {
+                    return demand;
+                }
                 b'S' | b'F' => break,
                 _ => {}
             }
@@ -215,6 +231,7 @@ impl Forwarder<'_, '_> {
             _ => return None,
         };
         let traits = self.context.worker.traits(text);
+        demand.ranges = self.shards.row_locks.collects_ranges().then(Vec::new);
         demand.add(cache, catalog, text, &parameters);
         if traits.has(Flags::UTILITY)
             && traits.has(Flags::MAY_HOLD)
@@ -238,19 +255,63 @@ impl Forwarder<'_, '_> {
             self.commit.marking.note_write();
             self.context.try_use_shard_map();
         }
+        demand.events.opens_portal |= tag == b'B';
+        demand.events.has_cursor |= tag == b'B' && body.first() != Some(&0);
         let transaction = &mut self.shards.transaction;
-        if takes_lock || demand.may_take_advisory_lock || traits.has(Flags::END) {
-            transaction.expire_catch_up();
-        }
         transaction.note_settings(text, traits);
+        transaction.sets_sequence |= demand.needs_primary && contains(text, b"setval");
         transaction.is_bound |= demand.needs_primary
             || demand.uses_start_time
             || takes_lock
             || traits.has(Flags::WRITES);
         transaction.has_deferred_triggers |= catalog.has_deferred_triggers && may_write;
         transaction.key = demand.key.take().or(transaction.key.take());
-        transaction.row_locks.extend(std::mem::take(&mut demand.row_locks));
+        self.note_row_locks(&mut demand, tag == b'B');
+        self.note_isolation(&demand);
         self.placement_refusal(&demand)
+    }
+
+    fn note_row_locks(&mut self, demand: &mut Demand, is_bind: bool) {
+        let (transaction, mut claims) =
+            (&mut self.shards.transaction, std::mem::take(&mut demand.row_locks));
+        if !has_lock_sessions(self.context) {
+            return transaction.claimed_rows.append(&mut claims);
+        }
+        transaction.may_lock_tables |= demand.locks_any;
+        demand.events.locks_rows = !claims.is_empty();
+        claims.extend(demand.conflict_locks.drain(..));
+        self.shards.row_locks.note_execution(&demand.events, claims, is_bind);
+        for (claim, mode) in demand.ranges.take().into_iter().flatten() {
+            self.shards.row_locks.note_range(RowRange {
+                claim,
+                mode,
+                role: self.context.account.user.clone(),
+            });
+        }
+    }
+
+    /// Determines whether the statements after these need rounds of their own.
+    fn note_isolation(&mut self, demand: &Demand) {
+        let transaction = &mut self.shards.transaction;
+        if demand.events.ends {
+            transaction.expire_catch_up();
+        }
+        transaction.keeps_snapshot = demand.keeps_snapshot.or(transaction.keeps_snapshot);
+        if demand.reads && transaction.keeps_snapshot.is_none() {
+            let level = self.settings.wanted().get("default_transaction_isolation");
+            let is_default = level.map_or(
+                self.server.starts_repeatable || self.server.starts_serializable,
+                |level| {
+                    ["repeatable read", "serializable"]
+                        .iter()
+                        .any(|it| level.eq_ignore_ascii_case(it))
+                },
+            );
+            transaction.keeps_snapshot =
+                Some(is_default && !self.settings.traits().has(Flags::MAY_SET));
+        }
+        transaction.has_snapshot =
+            (transaction.has_snapshot || demand.reads) && !demand.events.is_ending;
     }
 
     fn placement_refusal(&self, demand: &Demand) -> Option<String> {

@@ -2,6 +2,7 @@
 //! the primary until the transaction ends, and the transaction fails if that connection is lost.
 
 use std::task::Context;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use synapsedb_core::ids::Epoch;
@@ -9,6 +10,7 @@ use synapsedb_pg::quote;
 use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::{commits, effects};
 use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use super::bind::Parameters;
 use super::{ShardState, ShardWait};
@@ -64,11 +66,27 @@ impl PrimaryLocks {
         }
     }
 
+    /// The locks are kept until the primary shows the transaction's commit, because a statement that waits for them
+    /// there continues without a round.
     pub(super) fn start_release(&mut self, context: &SessionContext) {
-        let Some((holder, _)) = self.holder.take() else { return };
+        let Some((holder, epoch)) = self.holder.take() else { return };
         let ((done, release), timeout) = (oneshot::channel(), context.worker.farewell());
         self.release = Some(release);
+        let is_current = epoch == context.cluster().state.borrow().epoch;
+        let service =
+            context.cluster().shards.clone().zip(context.database_id()).filter(|_| is_current);
+        let config = context.worker.config();
+        let (limit, pause) =
+            (config.node_wait(Endpoint::Write), Duration::from_millis(config.retry_ms));
         context.worker.servers.events.spawn(async move {
+            if let Some((service, database)) = service {
+                let (primary, started) = (holder.node(), Instant::now());
+                while service.catch_up(database, primary).await.is_err()
+                    && started.elapsed() < limit
+                {
+                    sleep(pause).await;
+                }
+            }
             holder.io.part(&[b'X', 0, 0, 0, 4], timeout).await;
             drop(done);
         });

@@ -103,6 +103,10 @@ impl Remote {
     pub(crate) fn responded(&mut self) {
         self.statements.retain(|(_, is_cursor)| *is_cursor);
         self.statements.drain(..self.statements.len().saturating_sub(CURSORS_MAX));
+        self.release_commits();
+    }
+
+    fn release_commits(&mut self) {
         if std::mem::take(&mut self.holds_commits) {
             self.statements
                 .iter()
@@ -130,12 +134,13 @@ impl ShardState {
         self.message.remote.rewritten.clone()
     }
 
-    pub(crate) fn note_move_attempt(&mut self) {
-        self.message.remote.has_tried_move = true;
+    /// The backend has taken its snapshots, and the transaction may wait for one that must commit first.
+    pub(crate) fn release_commits(&mut self) {
+        self.transaction.remote.release_commits();
     }
 
-    pub(crate) fn responded(&mut self) {
-        self.transaction.remote.responded();
+    pub(crate) fn note_move_attempt(&mut self) {
+        self.message.remote.has_tried_move = true;
     }
 
     /// Provides what the current message waits for.
@@ -179,7 +184,7 @@ impl ShardState {
         };
         match wait {
             Wait::Move(_) | Wait::Catalog => {
-                remote.catalog = Some(service.catch_up(database, server.node()).await?)
+                remote.catalog = Some(service.catch_up(database, server.node()).await?.catalog)
             }
             Wait::TransactionTicket(shards) => {
                 remote.ticket = Some(ticket(shards, shards.is_some()).await?);

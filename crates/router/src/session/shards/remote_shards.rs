@@ -16,7 +16,7 @@ use synapsedb_pg::sql::{commits, effects, schema_lock};
 use super::bind::Parameters;
 use super::permit::Preamble;
 use super::remote::{Stop, Wait};
-use super::{NOT_EXECUTED, ShardWait};
+use super::{NOT_EXECUTED, ShardWait, has_lock_sessions};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
@@ -512,9 +512,11 @@ impl Forwarder<'_, '_> {
         } else if let Some(reader) = consistent.filter(|_| message.snapshots.is_none()) {
             return Err(Stop::Wait(Wait::Snapshots(reader.needs.read)));
         }
-        remote.has_borrowed = execution.has_borrowed;
+        let had_borrowed = std::mem::replace(&mut remote.has_borrowed, execution.has_borrowed);
         let ticket = remote.ticket.as_ref().map_or("", |ticket| ticket.id());
-        if let Some(Statement { number, analysis, .. }) = reader {
+        let worker =
+            statements.first().filter(|it| !it.needs.written.is_empty() && execution.takes_jobs());
+        if let Some(Statement { number, analysis, .. }) = reader.or(worker) {
             let sql =
                 encoding
                     .encode(execution.reading(
@@ -536,6 +538,9 @@ impl Forwarder<'_, '_> {
         }
         let is_upsert = statements.iter().any(|it| !it.needs.upserts.is_empty());
         let (mut sql, mut used) = (write_settings(ticket, is_upsert), Vec::new());
+        if had_borrowed && has_lock_sessions(self.context) {
+            sql += ", synapsedb.return_unused_copies()";
+        }
         for Statement { number, analysis, .. } in writers {
             sql += &Execution { analysis, ..execution }
                 .borrowing(&mut used, *number == statements[0].number);

@@ -4,11 +4,12 @@ use std::cell::OnceCell;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use synapsedb_cluster::shard_service::Catalog;
-use synapsedb_pg::sql::effects::{self, Effect, Effects};
+use synapsedb_pg::sql::effects::{self, Effect, Effects, Item};
 use synapsedb_pg::sql::schema_lock;
-use synapsedb_pg::sql::targets::{self, Confined, Target};
+use synapsedb_pg::sql::targets::{self, ConditionalUpsert, Confined, Target};
 use synapsedb_pg::sql::traits::{Flags, Traits, contains};
 
+use super::row_locks::{FOR_NO_KEY_UPDATE, FOR_UPDATE, WaitPolicy};
 use super::row_versions;
 
 /// The statements that can run on any owner, apart from CALL, DO and those that only set up a transaction.
@@ -58,9 +59,15 @@ pub(super) enum Kind {
     Setup {
         is_serializable: bool,
         key: Option<Vec<u8>>,
+        /// Whether the transaction is certain to keep its first snapshot, if the statement affects that.
+        keeps_snapshot: Option<bool>,
+        is_savepoint: bool,
+        is_reset: bool,
     },
-    /// It commits or rolls back.
-    End,
+    /// It commits or rolls back, the latter possibly to a savepoint.
+    End {
+        is_partial: bool,
+    },
     Command(Command),
 }
 
@@ -74,6 +81,14 @@ pub(super) struct Command {
     pub(super) uses_start_time: bool,
     pub(super) effects: Effects,
     pub(super) locked: Vec<Target>,
+    pub(super) policy: WaitPolicy,
+    /// It can run further statements other than those of triggers.
+    pub(super) runs_code: bool,
+    pub(super) is_declare: bool,
+    pub(super) is_fetch: bool,
+    /// The lock that it usually takes on the rows that it changes.
+    pub(super) write_mode: Option<u8>,
+    pub(super) upserts: Vec<ConditionalUpsert>,
 }
 
 impl Statement {
@@ -97,14 +112,19 @@ impl Statement {
 
 impl Kind {
     fn of(catalog: &Catalog, text: &[u8]) -> Self {
-        if effects::is_transaction_setup(text) {
-            let is_serializable = contains(text, b"serializable");
-            return Self::Setup { is_serializable, key: targets::shard_key(text) };
-        }
         let names = effects::names(text);
         let verb = names.first().map_or("", String::as_str);
-        if matches!(verb, "commit" | "end" | "rollback" | "abort") {
-            return Self::End;
+        let has = |word: &str| names.iter().any(|name| name == word);
+        if effects::is_transaction_setup(text) {
+            return Self::Setup {
+                is_serializable: contains(text, b"serializable"),
+                key: targets::shard_key(text),
+                keeps_snapshot: keeps_snapshot(&names),
+                is_savepoint: verb == "savepoint",
+                is_reset: verb == "reset",
+            };
+        } else if matches!(verb, "commit" | "end" | "rollback" | "abort") {
+            return Self::End { is_partial: has("to") };
         }
         let (traits, mut digest) = (Traits::of(text).flags, DefaultHasher::new());
         names.hash(&mut digest);
@@ -114,15 +134,49 @@ impl Kind {
             "do" => is_portable_block(text, &effects),
             _ => PORTABLE.contains(&verb) && !traits.has(Flags::MAY_HOLD.with(Flags::CREATES)),
         };
+        let locked = targets::locked(text);
+        let policy = match names.windows(2).any(|pair| pair == ["skip", "locked"]) {
+            _ if locked.is_empty() => WaitPolicy::Wait,
+            true => WaitPolicy::SkipLocked,
+            false if has("nowait") => WaitPolicy::NoWait,
+            false => WaitPolicy::Wait,
+        };
         Self::Command(Command {
+            policy,
+            runs_code: matches!(verb, "call" | "do" | "execute")
+                || effects.has(&[Effect::Unknown, Effect::LocksAny])
+                || effects.has(&[Effect::Writes]) && !traits.has(Flags::WRITES)
+                || effects.items().iter().any(|item| matches!(item, Item::RowLock(_)))
+                || names.iter().any(|name| catalog.routines.contains(name)),
+            is_declare: verb == "declare",
+            is_fetch: matches!(verb, "fetch" | "move"),
+            write_mode: match verb {
+                "update" => Some(FOR_NO_KEY_UPDATE),
+                "delete" => Some(FOR_UPDATE),
+                _ => None,
+            },
+            upserts: if has("conflict") { targets::conditional_upserts(text) } else { Vec::new() },
             digest: digest.finish(),
             writes: traits.has(Flags::WRITES),
             needs_primary: !is_portable || row_versions::need_primary(catalog, &names),
             uses_start_time: verb == "do"
                 || names.iter().any(|name| START_TIME.contains(&name.as_str())),
             effects,
-            locked: targets::locked(text),
+            locked,
         })
+    }
+}
+
+/// See [`Kind::Setup`].
+fn keeps_snapshot(names: &[String]) -> Option<bool> {
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let last_level = names.windows(2).rfind(|pair| pair[0] == "level").map(|pair| pair[1]);
+    match names[..] {
+        ["begin" | "start", ..]
+        | ["set", "transaction", ..]
+        | ["set", "local", "transaction", ..] => last_level.map(|level| level != "read"),
+        _ => (last_level.is_some() || names.iter().any(|name| name.ends_with("_isolation")))
+            .then_some(false),
     }
 }
 

@@ -21,12 +21,12 @@ use crate::servers::isolation::Claim;
 use crate::servers::pool::CheckoutError;
 use crate::session::worker::Worker;
 
-/// Longer texts are judged each time, in bytes.
+/// Longer query strings are classified on every use, in bytes.
 const TEXT_BYTES_MAX: usize = 4 * 1024;
-/// Texts that turned out to write are remembered up to this number.
+/// The maximum number of tracked queries that turned out to write.
 const WROTE_MAX: usize = 4_096;
 
-/// All databases whose clients have come to the split endpoint.
+/// The catalogs of all databases that have had clients on the split endpoint.
 #[derive(Default)]
 pub(crate) struct Catalogs {
     databases: RefCell<HashMap<String, Rc<Catalog>>>,
@@ -51,10 +51,9 @@ impl Catalogs {
 /// A database.
 pub(crate) struct Catalog {
     known: RefCell<Option<Rc<CatalogSnapshot>>>,
-    /// Who has it asks the server.
+    /// Held while the server is queried.
     turn: Mutex<()>,
-    /// Texts that were taken for reads and wanted to write, by their hashes: to take another text for one of them costs
-    /// no more than a read on the primary.
+    /// The hashes of queries that were misclassified as reads. A collision only sends a read to the primary.
     wrote: RefCell<LruCache<u64, ()>>,
     hashes: RandomState,
 }
@@ -72,7 +71,7 @@ impl Default for Catalog {
 
 /// A database's functions as of one point in time, and the classifications based on them.
 pub(crate) struct CatalogSnapshot {
-    /// Another one whenever it is asked.
+    /// Changes with every load.
     pub(crate) stamp: u64,
     source: Snapshot,
     /// Clients choose the keys, so the hasher must resist collisions.
@@ -82,9 +81,9 @@ pub(crate) struct CatalogSnapshot {
 /// Whether the cached snapshot can be used.
 pub(crate) enum Freshness {
     Yes(Rc<CatalogSnapshot>),
-    /// It can, and must be asked anew.
+    /// It can, but must be reloaded.
     Aging(Rc<CatalogSnapshot>),
-    /// Nothing is known, or it has changed.
+    /// There is no snapshot, or it is outdated.
     No,
 }
 
@@ -100,12 +99,12 @@ impl Catalog {
         }
     }
 
-    /// What is known, as old as it may be.
+    /// The cached snapshot, regardless of its age.
     pub(crate) fn known(&self) -> Option<Rc<CatalogSnapshot>> {
         self.known.borrow().clone()
     }
 
-    /// Judges a text, or remembers how it was judged.
+    /// Classifies a query string, or returns its cached classification.
     pub(crate) fn classify(&self, known: &CatalogSnapshot, text: &[u8]) -> Rc<Classification> {
         if let Some(classification) = known.texts.borrow_mut().get(text) {
             return Rc::clone(classification);
@@ -123,7 +122,7 @@ impl Catalog {
         classification
     }
 
-    /// A text that was taken for a read has turned out to write.
+    /// Records that a query classified as a read has attempted a write.
     pub(crate) fn wrote(&self, text: &[u8]) {
         self.wrote.borrow_mut().insert(self.hashes.hash_one(text), ());
         if let Some(known) = &*self.known.borrow() {
@@ -134,7 +133,7 @@ impl Catalog {
         }
     }
 
-    /// Asks a server, unless somebody has by the time that it is our turn.
+    /// Queries a server, unless another caller has done so while this one waited.
     pub(crate) async fn load(self: Rc<Self>, worker: Rc<Worker>, of: CatalogLoader) {
         let outdated = self.known().map(|known| known.stamp);
         let turn = self.turn.lock().await;
@@ -169,7 +168,7 @@ impl Catalog {
         drop(turn);
     }
 
-    /// Asks a server while what is known still serves.
+    /// Queries a server while the cached snapshot remains in use.
     pub(crate) fn load_in_background(self: &Rc<Self>, worker: &Rc<Worker>, of: CatalogLoader) {
         if self.turn.try_lock().is_ok() {
             worker.servers.events.spawn(Rc::clone(self).load(Rc::clone(worker), of));
@@ -184,7 +183,7 @@ pub(crate) struct CatalogLoader {
 }
 
 impl CatalogLoader {
-    /// The primary knows first what is new; without it any reader says what it has.
+    /// The primary has the latest definitions; without it, any reader is queried.
     async fn ask(&self, worker: &Rc<Worker>) -> Result<Snapshot> {
         if let Ok(snapshot) = self.ask_at(worker, Endpoint::Write).await {
             return Ok(snapshot);

@@ -23,10 +23,10 @@ pub(crate) enum Hint {
 }
 
 impl Hint {
-    /// Reads a value.
+    /// Parses a value.
     ///
     /// # Errors
-    /// It is none: which there are.
+    /// The value is invalid; the error lists the valid ones.
     pub(crate) fn parse(text: &str) -> Result<Self, SettingError> {
         let text = text.trim_ascii();
         let is = |word: &str| text.eq_ignore_ascii_case(word);
@@ -42,7 +42,7 @@ impl Hint {
         node.map(Self::Node).ok_or_else(|| SettingError::Route(text.to_owned()))
     }
 
-    /// Where it leads: to the primary or to a reader, and if it names a node, to no other.
+    /// The destination: the primary or a reader, restricted to one node if the hint names it.
     pub(crate) fn place(self) -> (Endpoint, Option<NodeId>) {
         match self {
             Self::Read => (Endpoint::Read, None),
@@ -54,7 +54,7 @@ impl Hint {
     /// Whether it can be followed at an endpoint.
     ///
     /// # Errors
-    /// It cannot: why, and what to do.
+    /// The endpoint does not support the hint; the error states why, and the remedy.
     pub(crate) fn check_at(self, endpoint: Endpoint) -> Result<(), SettingError> {
         match (endpoint, self) {
             (Endpoint::Write, Self::Read | Self::Node(_)) => {
@@ -79,9 +79,9 @@ impl fmt::Display for Hint {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Classification {
     verdict: Verdict,
-    /// The hint at its front, or what is wrong with it.
+    /// Its leading hint, or the error in that hint.
     hint: Option<Result<Hint, SettingError>>,
-    /// Why no hint sends it to a reader.
+    /// Why a hint cannot send it to a reader.
     stays: Option<&'static str>,
     /// It is about the router's own settings.
     is_own: bool,
@@ -92,18 +92,18 @@ enum Verdict {
     Read,
     /// It begins a transaction block, and does nothing else.
     Begin(Access),
-    /// It writes, or may: why.
+    /// It may write, for this reason.
     Write(String),
 }
 
-/// Why a text that was taken for a read is a write.
+/// The reason for a query that was misclassified as a read.
 const MISCLASSIFIED: &str = "the statement attempted a write on a reader";
 
-/// What keeps a session's connection, or is of it.
+/// The traits that pin a session's connection, or depend on it.
 const OF_SESSION: Flags = Flags::MAY_HOLD.with(Flags::MAY_RELEASE);
 
 impl Classification {
-    /// Judges a text by the functions of its database.
+    /// Classifies a query string using the functions of its database.
     pub(crate) fn of(text: &[u8], names: &Names) -> Self {
         let hint = reads::route_hint(text).map(Hint::parse);
         let flags = Traits::of(text).flags;
@@ -125,7 +125,7 @@ impl Classification {
         Self { verdict, hint, stays, is_own }
     }
 
-    /// Of a text that was taken for a read, and was none.
+    /// The classification of a query that was misclassified as a read.
     pub(crate) fn wrote(text: &[u8]) -> Self {
         let hint = reads::route_hint(text).map(Hint::parse);
         let verdict = Verdict::Write(MISCLASSIFIED.to_owned());
@@ -157,7 +157,7 @@ fn verdict(text: &[u8], names: &Names) -> Verdict {
     }
 }
 
-/// Whether a name stands before a parenthesis.
+/// Whether a name is followed by a parenthesis.
 fn is_called(text: &str, name: &str) -> bool {
     let text = text.to_ascii_lowercase();
     text.match_indices(&name.to_ascii_lowercase()).any(|(at, found)| {
@@ -175,7 +175,7 @@ pub(crate) enum RouteReason {
 }
 
 impl RouteReason {
-    /// Whether a request writes, or may, by more than what was said of it.
+    /// Whether the request may write according to its classification, rather than merely a hint.
     pub(crate) fn is_classified(&self) -> bool {
         matches!(self, Self::Misclassified | Self::Classified(_))
     }
@@ -199,7 +199,7 @@ impl fmt::Display for RouteReason {
 pub(crate) struct Decision {
     /// To the primary.
     pub(crate) writes: bool,
-    /// Nobody has said that it only reads: should it turn out to write, it is run again on the primary.
+    /// The client has not declared it read-only. If it attempts a write, it is run again on the primary.
     pub(crate) is_guess: bool,
     /// The node that it names.
     pub(crate) only: Option<NodeId>,
@@ -213,7 +213,7 @@ impl Decision {
     }
 }
 
-/// What is said of the session whose request it is.
+/// The routing settings of the request's session.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SessionSettings {
     /// `synapsedb.route`, as it was set.
@@ -222,10 +222,10 @@ pub(crate) struct SessionSettings {
     pub(crate) reads_only: bool,
 }
 
-/// Decides by all texts of a request: one that writes makes it a write.
+/// Routes a request by all its statements: one write makes the whole request a write.
 ///
 /// # Errors
-/// A hint that is none: what to tell the client.
+/// A hint is invalid; the error is for the client.
 pub(crate) fn decide<'a>(
     texts: impl IntoIterator<Item = &'a Rc<Classification>>,
     session: SessionSettings,
@@ -263,7 +263,7 @@ pub(crate) fn decide<'a>(
     Ok(write.map_or(decision, Decision::write))
 }
 
-/// Why a text makes its request a write, if it does.
+/// Why a statement makes its request a write, if it does.
 fn written(
     classification: &Rc<Classification>,
     hint: Option<Hint>,
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_goes_by_all_its_texts() {
+    fn a_request_is_classified_by_all_its_statements() {
         let said = |why: &str| why.to_owned();
         let words = || said("the statement writes, locks rows or uses session state");
         for (texts, expected) in [
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn hints_are_followed_as_far_as_nothing_breaks() {
+    fn route_hints_are_followed_where_they_are_safe() {
         let says = "requested by synapsedb.route";
         for (text, writes, only, why) in [
             ("/* synapsedb.route=write */ SELECT 1", true, None, says),
@@ -403,7 +403,7 @@ mod tests {
             let found = at(&[text], SessionSettings::default()).unwrap();
             let expected = (writes, false, only, why.to_owned());
             assert_eq!(found, expected, "{text}");
-            // The same by the session.
+            // The same hints as session settings.
             let (hint, rest) =
                 text.strip_prefix("/* synapsedb.route=").unwrap().split_once(" */ ").unwrap();
             let hint = Some(Hint::parse(hint).unwrap());
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_only_reads_begins_at_a_reader() {
+    fn begin_in_a_read_only_session_is_classified_as_a_read() {
         let session = SessionSettings { reads_only: true, ..SessionSettings::default() };
         assert!(!at(&["BEGIN"], session).unwrap().0);
         assert!(at(&["BEGIN READ WRITE"], session).unwrap().0);
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_the_route() {
+    fn route_values_are_parsed_and_checked_against_the_endpoint() {
         let node = |number| Ok(Hint::Node(NodeId::new(number).unwrap()));
         for (text, expected) in [
             (" Read ", Ok(Hint::Read)),

@@ -40,7 +40,7 @@ pub(crate) struct SplitRouting(Option<Box<SplitState>>);
 
 #[derive(Default)]
 struct SplitState {
-    /// Its database, if it is of the split endpoint.
+    /// The catalog of its database, if it uses the split endpoint.
     catalog: Option<Rc<Catalog>>,
     /// `synapsedb.route`, as it was set.
     hint: Option<Hint>,
@@ -48,7 +48,7 @@ struct SplitState {
     length: usize,
     /// The current request was classified as a read and attempted a write.
     misjudged: bool,
-    /// Where the last request went that was not about the router's own settings.
+    /// The destination of the last request, excluding requests for the router's own settings.
     writes: bool,
     why: Option<RouteReason>,
     node: Option<NodeId>,
@@ -87,7 +87,7 @@ impl SplitRouting {
         why.is_some_and(RouteReason::is_classified)
     }
 
-    /// Whether requests must be there as a whole before they are sent anywhere.
+    /// Whether requests must be completely buffered before they are routed.
     pub(super) fn is_classified(&self) -> bool {
         self.0.as_ref().is_some_and(|split| split.catalog.is_some())
     }
@@ -289,7 +289,7 @@ impl SplitRouting {
         possible
     }
 
-    /// The text that has just turned out to write is not taken for a read again.
+    /// Records that the query has attempted a write, so that it is not classified as a read again.
     fn remember_write(
         &self,
         client: &ClientStream,

@@ -13,25 +13,25 @@ type Name = Box<[u8]>;
 #[derive(Debug, Default)]
 pub(crate) struct ClientStatements {
     known: HashMap<Name, Rc<Statement>>,
-    /// What has changed since the last ReadyForQuery, in order; the first `done` of it are done.
+    /// The changes since the last ReadyForQuery, in order; the first `done` of them have completed.
     changes: VecDeque<Change>,
     done: usize,
     /// The names of the DEALLOCATE statements that have not completed, in order.
     deallocating: VecDeque<Name>,
-    /// Names that it wants to give anew although they are taken: the next error about a name is about the first.
+    /// The duplicate names that the client has tried to prepare. The next name error refers to the first.
     taken: VecDeque<(Name, Rc<Statement>)>,
-    /// What was taken back, while an error may still tell of it.
+    /// Reverted statements, kept while an error may still mention them.
     gone: Vec<(Name, Rc<Statement>)>,
     /// The statements that were used since the last ReadyForQuery.
     used: Vec<Rc<Statement>>,
 }
 
-/// What a name stood for before it got another meaning, or none.
+/// The previous statement of a name that was redefined or removed.
 #[derive(Debug)]
 struct Change {
     name: Name,
     before: Option<Rc<Statement>>,
-    /// The request that it is a part of.
+    /// The request that contains the change.
     request: u64,
 }
 
@@ -44,7 +44,7 @@ impl Deref for ClientStatements {
 }
 
 impl ClientStatements {
-    /// A message that gives a name another meaning, or none, was sent. Its answer is told to [`done`](Self::done) or
+    /// Records a sent message that redefines or removes a name. Its response is reported to [`done`](Self::done) or
     /// [`skipped`](Self::skipped), in the same order.
     pub(crate) fn change(&mut self, name: &[u8], to: Option<Rc<Statement>>, request: u64) {
         let before = match to {
@@ -54,59 +54,59 @@ impl ClientStatements {
         self.changes.push_back(Change { name: name.into(), before, request });
     }
 
-    /// What a name stands for is another statement with the same text.
+    /// Points a name to another statement with the same text.
     pub(crate) fn stands_for(&mut self, name: &[u8], statement: Rc<Statement>) {
         if let Some(known) = self.known.get_mut(name) {
             *known = statement;
         }
     }
 
-    /// Whether an earlier request may have given the name another meaning, or may not.
+    /// Whether it is still unknown if an earlier request has redefined the name.
     pub(super) fn is_open(&self, name: &[u8], request: u64) -> bool {
         let mut open = self.changes.range(self.done..);
         open.any(|change| change.request != request && *change.name == *name)
     }
 
-    /// The next change is done.
+    /// The next change has completed.
     pub(crate) fn done(&mut self) {
         self.done = self.changes.len().min(self.done + 1);
     }
 
-    /// The server is asked for the error of a name that is taken.
+    /// Records that the server is made to raise the error for a duplicate name.
     pub(crate) fn refuse(&mut self, name: &[u8], stands_for: Rc<Statement>) {
         self.taken.push_back((name.into(), stands_for));
     }
 
-    /// It was, or something in front of it failed.
+    /// That error has arrived, or an earlier message has failed.
     pub(crate) fn refused(&mut self) {
         self.taken.pop_front();
     }
 
-    /// A DEALLOCATE was sent. Nothing else is under way until it is answered.
+    /// A DEALLOCATE was sent. Nothing else is sent until its response arrives.
     pub(super) fn deallocate(&mut self, name: &[u8]) {
         self.deallocating.push_back(name.into());
     }
 
-    /// It is done.
+    /// The DEALLOCATE has completed.
     pub(crate) fn deallocated(&mut self) {
         if let Some(name) = self.deallocating.pop_front() {
             self.known.remove(&name);
         }
     }
 
-    /// A statement that no server is asked about is gone.
+    /// Removes a statement without involving a server.
     pub(crate) fn remove(&mut self, name: &[u8]) {
         self.known.remove(name);
     }
 
-    /// A ReadyForQuery came: what is done stays so.
+    /// A ReadyForQuery has arrived, which makes the completed changes final.
     pub(crate) fn settle(&mut self) {
         self.deallocating.clear();
         self.changes.drain(..self.done);
         self.done = 0;
     }
 
-    /// The next so many changes were not done.
+    /// Reverts this many of the next changes, which were skipped.
     pub(crate) fn skipped(&mut self, count: usize) {
         let end = self.changes.len().min(self.done + count);
         let skipped: Vec<Change> = self.changes.drain(self.done..end).collect();
@@ -124,19 +124,19 @@ impl ClientStatements {
         }
     }
 
-    /// What is not done will not be.
+    /// Reverts all changes that have not completed.
     pub(crate) fn skip_all(&mut self) {
         self.skipped(self.changes.len() - self.done);
         self.settle();
     }
 
-    /// All that was sent since the last ReadyForQuery is sent again.
+    /// Reverts all changes since the last ReadyForQuery, because their messages will be sent again.
     pub(crate) fn take_back(&mut self) {
         self.done = 0;
         self.skip_all();
     }
 
-    /// The server has forgotten all statements, but for those that it is still to prepare.
+    /// The server has dropped all statements, except those that it has yet to prepare.
     pub(crate) fn clear(&mut self) {
         let open = self.changes.range(self.done..);
         let open: Vec<&Name> = open.map(|change| &change.name).collect();
@@ -144,7 +144,7 @@ impl ClientStatements {
         self.changes.iter_mut().for_each(|change| change.before = None);
     }
 
-    /// Nothing is under way: no error tells of what is gone.
+    /// No request is in progress, so no error can mention a removed statement.
     pub(crate) fn forget_gone(&mut self) {
         self.gone.clear();
     }
@@ -169,7 +169,7 @@ impl ClientStatements {
         self.used.iter().for_each(|statement| *statement.classification.borrow_mut() = None);
     }
 
-    /// An error's body with the client's names of its statements in place of ours; `None` if there are none in it.
+    /// An error body with the router's statement names replaced by the client's; `None` if it contains none.
     pub(crate) fn with_client_names(&self, body: &[u8]) -> Option<Vec<u8>> {
         let text = std::str::from_utf8(body).ok().filter(|text| text.contains(NAME_PREFIX))?;
         let mut text = text.to_owned();
@@ -181,7 +181,7 @@ impl ClientStatements {
         Some(text.into_bytes())
     }
 
-    /// The names that an error may tell of, with the statements, the likely one first.
+    /// The names that an error may mention, with their statements, the most likely first.
     fn in_errors(&self) -> impl Iterator<Item = (&Name, &Rc<Statement>)> {
         let before = self.changes.iter().filter_map(|one| Some((&one.name, one.before.as_ref()?)));
         let gone = self.gone.iter().map(|(name, statement)| (name, statement));
@@ -196,7 +196,7 @@ mod tests {
     use crate::servers::settings::Settings;
     use crate::session::statements::shared::{StatementInfo, Statements};
 
-    /// What the names stand for, as the texts' numbers.
+    /// The names, each with the number in its statement's text.
     fn shown(names: &ClientStatements) -> Vec<(String, u64)> {
         let text = |name: &Name| String::from_utf8_lossy(name).into_owned();
         let mut shown: Vec<_> = names.iter().map(|(name, one)| (text(name), one.id)).collect();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_done_is_taken_back() {
+    fn skipped_parse_and_close_messages_are_undone() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
         let one = |text: &[u8]| Some(statements.intern(&meaning, text, StatementInfo::default));
@@ -213,7 +213,7 @@ mod tests {
         names.change(b"a", one(b"1"), 0);
         names.done();
         names.settle();
-        // A Close and a Parse that were skipped, and behind them, in the next cycle, another Close and Parse.
+        // A skipped Close and Parse, followed by another Close and Parse in the next cycle.
         names.change(b"a", None, 0);
         names.change(b"a", one(b"2"), 0);
         names.change(b"b", one(b"3"), 0);
@@ -227,7 +227,7 @@ mod tests {
         names.skipped(2);
         assert_eq!(shown(&names), [("a".to_owned(), 1)]);
         names.settle();
-        // Sent again, also what was done in part.
+        // A request that is sent again is reverted even if it was partly completed.
         names.change(b"a", None, 0);
         names.done();
         names.change(b"c", one(b"5"), 0);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_prepared_behind_a_discard_stays() {
+    fn a_statement_prepared_after_discard_is_kept() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
         let one = |text: &[u8]| Some(statements.intern(&meaning, text, StatementInfo::default));

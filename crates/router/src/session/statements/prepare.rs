@@ -13,20 +13,20 @@ use crate::session::statements;
 use crate::session::upstream::Forwarder;
 use crate::wire::messages::put_message;
 
-/// A statement that is prepared for its answer only.
+/// The name of a statement that is prepared only for its response.
 const TRIED_OUT: &[u8] = b"__synapsedb_tried_out";
 const ROLLBACK: &[u8] = b"ROLLBACK";
 
 impl Forwarder<'_, '_> {
-    /// Whether it is not known before that what a name stands for.
+    /// Whether the message must wait until it is known which statement a name refers to.
     pub(crate) fn must_wait_for(&self, name: &[u8]) -> bool {
         self.is_busy() && self.statements.named.is_open(name, self.server.expected.request())
     }
 
-    /// The client gives a name to a statement. What goes on stands for its Parse, of which `rest` is behind the name.
+    /// Handles the client's Parse of a named statement, and sends a replacement. `rest` is the body after the name.
     pub(crate) fn give_name(&mut self, name: &[u8], rest: &[u8], statement: Rc<Statement>) {
         if let Some(known) = self.statements.named.get(name).cloned() {
-            // The server refuses a name that is taken, if there is nothing else to say of the text.
+            // The server rejects a duplicate name, unless the statement has another error.
             self.try_out(TRIED_OUT, &[b"\0", rest], PendingResponses::answer);
             self.statements.named.refuse(name, Rc::clone(&known));
             self.ensure(&known);
@@ -44,7 +44,7 @@ impl Forwarder<'_, '_> {
             self.server.expected.parse(statement.id);
             self.request_signature(&statement);
         } else {
-            // The server has it. In a transaction that has failed it refuses all but those that end that state.
+            // The server has the statement. In a failed transaction it rejects all but those that end that state.
             let text = statements::text(rest).trim_ascii_start();
             let first = text.get(..ROLLBACK.len()).unwrap_or_default();
             let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
@@ -55,7 +55,7 @@ impl Forwarder<'_, '_> {
         self.statements.named.change(name, Some(statement), request);
     }
 
-    /// Has a statement prepared for the answer only.
+    /// Prepares a statement only to obtain the response.
     fn try_out(
         &mut self,
         name: &[u8],
@@ -69,7 +69,7 @@ impl Forwarder<'_, '_> {
         self.server.expected.answer();
     }
 
-    /// Has the server prepare a statement that it lacks, in front of the message at hand.
+    /// Prepares a statement that the server lacks, before the current message.
     pub(crate) fn ensure(&mut self, statement: &Rc<Statement>) {
         if self.prepare(statement) {
             self.server.expected.injected(Some(statement.id));
@@ -92,7 +92,7 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Has the server prepare the client's unnamed statement if it is not there.
+    /// Prepares the client's unnamed statement if the server lacks it.
     pub(crate) fn ensure_unnamed(&mut self) {
         let own = self.statements.unnamed.number();
         // A pinned session can have a statement whose text was too long to be kept.
@@ -117,8 +117,8 @@ impl Forwarder<'_, '_> {
         self.prepare_with(statement, || statement.typed_body(account))
     }
 
-    /// Puts a Parse out in front of the message at hand, unless the server has the statement, and a Close of what has
-    /// to make room for it. Whether it did.
+    /// Inserts a Parse before the current message unless the server has the statement, and a Close for any evicted
+    /// statement. Returns whether it did.
     fn prepare_with(
         &mut self,
         statement: &Statement,

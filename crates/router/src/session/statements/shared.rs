@@ -26,19 +26,19 @@ pub(crate) struct Statement {
     pub(crate) id: StatementId,
     /// Its name on the servers.
     pub(crate) name: Box<[u8]>,
-    /// The Parse message's body behind the name, as the client has sent it: the text, its end, the parameter types.
+    /// The client's Parse body after the name: the text, its terminator and the parameter types.
     pub(crate) said: Rc<[u8]>,
-    /// The same as servers get it.
+    /// The body that is sent to servers.
     pub(crate) body: Rc<[u8]>,
-    /// By which settings it is understood; `None` if nobody else may use it.
+    /// The settings with which it is parsed; `None` if it must not be shared.
     pub(crate) meaning: Option<Rc<ParseContext>>,
     /// It is about a setting of the router's own.
     pub(crate) own: Option<OwnStatement>,
     /// What the text may do ([`synapsedb_pg::sql::Traits`]).
     pub(crate) traits: Flags,
-    /// How the split endpoint has judged it, and the stamp of what it was judged by.
+    /// Its classification by the split endpoint, and the stamp of the catalog that was used.
     pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
-    /// Its plan no longer fits the schema: whoever prepares the text again gets another statement.
+    /// Its plan no longer matches the schema, so preparing the text again creates a new statement.
     pub(crate) stale: Cell<bool>,
     /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
     schema_version: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Statement {
 pub(crate) struct StatementInfo {
     pub(crate) traits: Flags,
     pub(crate) own: Option<OwnStatement>,
-    /// What servers get in place of the client's body.
+    /// The body that is sent to servers instead of the client's.
     pub(crate) sent: Option<Vec<u8>>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Statements {
     sweep_at: Cell<usize>,
 }
 
-/// With fewer statements or meanings known, those that nobody holds are left.
+/// Below this number of statements or parse contexts, unreferenced ones are kept.
 const SWEEP_MIN: usize = 256;
 
 impl Statement {
@@ -103,7 +103,7 @@ impl Statements {
         Self { schema, ..Self::default() }
     }
 
-    /// The meaning that texts have by these settings, of which all count.
+    /// The parse context for these settings, all of which are significant.
     pub(crate) fn meaning(&self, settings: Settings) -> Rc<ParseContext> {
         let mut meanings = self.meanings.borrow_mut();
         if let Some(same) = meanings.get(&settings).and_then(Weak::upgrade) {
@@ -136,12 +136,12 @@ impl Statements {
         statement
     }
 
-    /// A statement that no other client gets.
+    /// A statement that is not shared with other clients.
     pub(crate) fn of_one(&self, body: &[u8], facts: StatementInfo) -> Rc<Statement> {
         self.new_statement(None, body, facts)
     }
 
-    /// The same text by another meaning; `None` for one that nobody else may use.
+    /// The same text in another parse context; `None` for a statement that must not be shared.
     pub(crate) fn again(
         &self,
         statement: &Statement,
@@ -181,7 +181,7 @@ impl Statements {
         })
     }
 
-    /// How many are known.
+    /// The number of known statements.
     pub(crate) fn len(&self) -> usize {
         let meanings = self.meanings.borrow();
         let known = meanings.values().filter_map(Weak::upgrade);
@@ -189,7 +189,7 @@ impl Statements {
     }
 }
 
-/// Forgets what nobody holds, now and then.
+/// Periodically evicts unreferenced entries.
 fn sweep<K: Eq + Hash, V>(known: &mut HashMap<K, Weak<V>>, at: &Cell<usize>) {
     if known.len() >= at.get().max(SWEEP_MIN) {
         known.retain(|_, held| held.strong_count() > 0);
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_text_is_the_same_statement_until_it_is_stale() {
+    fn identical_queries_share_a_statement_until_it_is_stale() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
         let writes = || StatementInfo { traits: Flags::WRITES, ..StatementInfo::default() };
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_may_get_another_text_than_the_clients() {
+    fn the_query_sent_to_servers_can_differ_from_the_client_query() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
         let sent = || StatementInfo { sent: Some(b"other".to_vec()), ..StatementInfo::default() };
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_holds_is_forgotten() {
+    fn unreferenced_statements_are_evicted() {
         let statements = Statements::default();
         let meaning = statements.meaning(Settings::new());
         let held = statements.intern(&meaning, b"held", StatementInfo::default);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn one_text_is_a_statement_for_each_meaning() {
+    fn a_query_has_a_separate_statement_for_each_set_of_parse_settings() {
         let statements = Statements::default();
         let zone = |zone: &str| Settings::from([("TimeZone".to_owned(), zone.to_owned())]);
         let (rome, tokyo) = (statements.meaning(zone("Rome")), statements.meaning(zone("Tokyo")));

@@ -10,9 +10,9 @@ use crate::session::statements;
 /// The unnamed statement that the client prepared last.
 pub(crate) struct UnnamedStatement {
     client: u32,
-    /// How often it has prepared one.
+    /// How many unnamed statements the client has prepared.
     count: u64,
-    /// As the Parse message has it behind the name; empty if there is none.
+    /// The Parse body after the name; empty if there is no statement.
     body: Rc<[u8]>,
     /// It is about a setting of the router's own.
     own: Option<OwnStatement>,
@@ -21,12 +21,12 @@ pub(crate) struct UnnamedStatement {
 }
 
 impl UnnamedStatement {
-    /// Of the client with this process id.
+    /// The unnamed statement of the client with this process ID.
     pub(crate) fn of(client: u32) -> Self {
         Self { client, count: 0, body: Rc::default(), own: None, traits: Flags::default() }
     }
 
-    /// A Parse message comes with this behind the name; what its text may do.
+    /// Records a Parse with this body after the name, and returns the traits of its text.
     pub(crate) fn parse(&mut self, body: &[u8], traits: impl FnOnce() -> Flags) -> Flags {
         // Drivers send the same text again and again.
         if *self.body != *body {
@@ -38,7 +38,7 @@ impl UnnamedStatement {
         self.traits
     }
 
-    /// It is about a setting of the router's own, and servers may get another one in its place.
+    /// Marks it as a statement on one of the router's settings, which servers may receive a substitute for.
     pub(crate) fn is_own(&mut self, own: Option<OwnStatement>, sent: Option<&[u8]>) {
         self.own = own;
         if let Some(sent) = sent {
@@ -46,19 +46,19 @@ impl UnnamedStatement {
         }
     }
 
-    /// There is none any more.
+    /// Drops the statement.
     pub(crate) fn clear(&mut self) {
         if !self.body.is_empty() {
             self.body = Rc::default();
         }
     }
 
-    /// What tells it from all others.
+    /// Its unique identifier.
     pub(crate) fn number(&self) -> (u64, u64) {
         (u64::from(self.client), self.count)
     }
 
-    /// What a Parse message has behind the name; empty if there is none.
+    /// The Parse body after the name; empty if there is no statement.
     pub(crate) fn body(&self) -> &[u8] {
         &self.body
     }
@@ -78,7 +78,7 @@ impl UnnamedStatement {
         self.traits
     }
 
-    /// What it says of a setting of the router's own, if it is about one.
+    /// Its operation on one of the router's settings, if any.
     pub(crate) fn own(&self) -> Option<&OwnStatement> {
         self.own.as_ref().filter(|_| !self.body.is_empty())
     }

@@ -284,7 +284,7 @@ impl Forwarder<'_, '_> {
             return Ok(self.pass(length));
         };
         if closes {
-            // Others may use it: it stays on the server. If none does, whoever prepares the text again gets a new plan.
+            // It stays on the server for other clients. If there are none, preparing the text again yields a new plan.
             let held_by_name_and_here = Rc::strong_count(&statement) == 2;
             statement.stale.set(statement.stale.get() || held_by_name_and_here);
             self.statements.named.change(name, None, self.server.expected.request());
@@ -315,7 +315,7 @@ impl Forwarder<'_, '_> {
         Some(Step::Next)
     }
 
-    /// Puts a Describe or Close of another statement in place of the message.
+    /// Replaces the message with a Describe or Close of another statement.
     fn replace(&mut self, tag: u8, length: usize, name: &[u8]) {
         let whole = HEADER_BYTES + length;
         self.splice.drop(self.at, self.at + whole);

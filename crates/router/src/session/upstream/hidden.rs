@@ -11,7 +11,7 @@ const NAME: &[u8] = b"__synapsedb_marker";
 const ANSWER: &[u8] = b"__synapsedb_answer";
 
 impl Forwarder<'_, '_> {
-    /// A Query comes: if extended messages stand in front of it without a Sync, it is parted from them.
+    /// Separates a Query from preceding extended messages that lack a Sync.
     pub(crate) fn fence(&mut self) {
         if self.client.inbox.is_batch_open() {
             let out = self.splice.output_at(self.at);

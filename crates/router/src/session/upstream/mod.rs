@@ -31,7 +31,7 @@ use crate::servers::isolation::Leftover;
 use crate::wire::messages::{Failure, HEADER_BYTES, header, split_text, violation};
 use crate::wire::splice::Splice;
 
-/// The names in front of a Bind's values must end within this.
+/// The names before a Bind's values must end within this many bytes.
 pub(super) const NAMES_BYTES_MAX: usize = 8 * 1024;
 /// A statement that never exists. Closing it only produces a CloseComplete.
 pub(super) const NOBODY: &[u8] = b"__synapsedb_nobody";
@@ -46,16 +46,16 @@ pub(super) const ANYTHING: Flags = Flags::MAY_SET
 
 /// The result of processing client input.
 pub(crate) struct Output<'a> {
-    /// What goes to the server.
+    /// The bytes for the server.
     pub(super) onward: &'a [u8],
-    /// How many bytes were used up; the rest is the beginning of a message.
+    /// The number of bytes consumed; the rest is an incomplete message.
     pub(super) used: usize,
     pub(super) stop: Option<StopReason>,
 }
 
 pub(crate) enum Step {
     Next,
-    /// The message is not there as far as it must be.
+    /// More of the message must arrive.
     More,
     Terminate,
 }
@@ -150,7 +150,7 @@ impl<'a> Forwarder<'a, '_> {
         if matches!((tag, &step), (b'P' | b'B' | b'D' | b'C' | b'E' | b'H', Step::Next)) {
             self.commit.requests.message(tag, of);
         }
-        // A Query without a Sync in front of it is passed over when something there has failed: the Sync must follow.
+        // A Query with no Sync before it is skipped after an earlier error, so the Sync must follow.
         let ends = tag == b'S' || matches!(tag, b'Q' | b'F') && !in_batch;
         if ends && matches!(step, Step::Next) {
             self.follow_request();
@@ -478,13 +478,13 @@ impl<'a> Forwarder<'a, '_> {
         &body[..body.len().min(length)]
     }
 
-    /// A statement's text passes.
+    /// Records the text of a forwarded statement.
     pub(super) fn note_text(&mut self, text: &[u8], seen: Flags) {
         self.commit.note_constants(text, seen);
         let seen = self.note_use(text, seen);
         self.settings.parse_state.note_change(&self.context.worker.statements, text, seen);
         let may_repeat = self.context.route().to == Endpoint::Read;
-        // What the router has taken for a read calls nothing that would not be undone.
+        // A request classified as a read calls nothing that a rollback would not undo.
         if may_repeat && !self.client.pacing.is_guess() && seen.has(Flags::CALLS) {
             self.client.retry.forbid();
         }

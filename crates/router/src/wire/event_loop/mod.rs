@@ -26,15 +26,15 @@ use sockets::Readiness;
 pub(crate) use sockets::{Listener, Tcp, Unix};
 use tasks::Tasks;
 
-/// So many sockets are told of at once.
+/// The maximum number of socket events per poll.
 const EVENTS_MAX: usize = 1024;
-/// So many tasks go on before it is looked at the sockets again.
+/// The number of tasks that run before the sockets are polled again.
 const STEPS_MAX: usize = 64;
-/// So many reads a task may do before the others have their turn.
+/// The number of reads that a task may perform before it yields.
 const READS_MAX: u32 = 128;
-/// The token of what other threads wake the loop by.
+/// The token with which other threads wake the loop.
 const BELL: Token = Token(usize::MAX);
-/// The number of the task that the loop runs for.
+/// The number of the main task.
 const MAIN: usize = usize::MAX;
 
 /// What the tasks of one thread share.
@@ -42,14 +42,14 @@ pub(crate) struct EventLoop {
     registry: Registry,
     sockets: RefCell<Slab<Rc<Readiness>>>,
     tasks: Tasks,
-    /// What the task at hand may still read in its turn.
+    /// The reads that the current task has left in its turn.
     reads_left: Cell<u32>,
 }
 
-/// Runs what `begin` makes on this thread, to its end; the tasks that it has begun end with it.
+/// Runs the future that `begin` returns to completion on this thread. The tasks that it spawned end with it.
 ///
 /// # Errors
-/// The system has no room for one more event queue, or breaks it.
+/// The event queue cannot be created, or fails.
 pub(crate) fn run<F: Future>(begin: impl FnOnce(Rc<EventLoop>) -> F) -> io::Result<F::Output> {
     let mut poll = mio::Poll::new()?;
     let run_queue = Arc::new(RunQueue::new(mio::Waker::new(poll.registry(), BELL)?));
@@ -101,7 +101,7 @@ pub(crate) fn run<F: Future>(begin: impl FnOnce(Rc<EventLoop>) -> F) -> io::Resu
 }
 
 impl EventLoop {
-    /// Begins a task. One that panics ends alone.
+    /// Spawns a task. A panic ends only that task.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.tasks.add(Box::pin(task));
     }

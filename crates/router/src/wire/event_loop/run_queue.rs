@@ -22,24 +22,24 @@ impl RunQueue {
     fn ring(&self, task: usize) {
         self.due.lock().push(task);
         if self.asleep.load(Ordering::Acquire) && self.asleep.swap(false, Ordering::AcqRel) {
-            // It fails only when the loop has ended: then nobody waits.
+            // This fails only if the loop has ended, and so is not waiting.
             let _ = self.thread.wake();
         }
     }
 
-    /// Moves the tasks that are due into `due`, which must be empty. Whether there are any: if not, the thread may wait
-    /// for its sockets, and whoever rings from now on wakes it.
+    /// Moves the ready tasks into `due`, which must be empty, and returns whether there are any. If not, the thread may
+    /// wait for its sockets, and any later wakeup interrupts that wait.
     pub(crate) fn take_due(&self, due: &mut Vec<usize>) -> bool {
         let mut all = self.due.lock();
         std::mem::swap(&mut *all, due);
         if due.is_empty() {
-            // Under the lock: who has rung before was seen, and who rings later sees this.
+            // Under the lock, earlier wakeups have been seen, and later ones see this flag.
             self.asleep.store(true, Ordering::Release);
         }
         !due.is_empty()
     }
 
-    /// The thread works again, and need not be woken.
+    /// The thread is running again, and need not be woken.
     pub(crate) fn is_awake(&self) {
         self.asleep.store(false, Ordering::Release);
     }
@@ -48,13 +48,13 @@ impl RunQueue {
 /// Wakes one task.
 pub(crate) struct TaskWaker {
     task: usize,
-    /// It was called since it was run last.
+    /// The task was woken since it last ran.
     is_due: AtomicBool,
     run_queue: Arc<RunQueue>,
 }
 
 impl TaskWaker {
-    /// A task's own, and what others call it by. It is due at once.
+    /// Creates a task's state and its waker. The task is ready immediately.
     pub(crate) fn new(task: usize, run_queue: &Arc<RunQueue>) -> (Arc<Self>, Waker) {
         let call = Arc::new(Self {
             task,
@@ -65,7 +65,7 @@ impl TaskWaker {
         (Arc::clone(&call), Waker::from(call))
     }
 
-    /// The task runs: calls from now on are new ones.
+    /// The task is running, so later wakeups count as new.
     pub(crate) fn is_answered(&self) {
         self.is_due.swap(false, Ordering::AcqRel);
     }

@@ -19,14 +19,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::EventLoop;
 
-/// What the kernel has told of a socket, and who waits for that.
+/// The readiness that the kernel has reported for a socket, and the tasks that wait for it.
 #[derive(Default)]
 pub(crate) struct Readiness {
     /// There may be something to read.
     readable: Cell<bool>,
-    /// Its end is among what can be read, and stays so.
+    /// EOF has been reported, which is permanent.
     ended: Cell<bool>,
-    /// There was no room to send, and the kernel has not told of any.
+    /// A write would have blocked, and the kernel has not reported writability since.
     full: Cell<bool>,
     reader: RefCell<Option<Waker>>,
     writer: RefCell<Option<Waker>>,
@@ -53,7 +53,7 @@ fn call(waiting: &RefCell<Option<Waker>>) {
     }
 }
 
-/// Has `cx`'s task called; it stays known, as it is most often the same that waits again.
+/// Registers the task of `cx` for a wakeup. The waker is kept, because the same task usually waits again.
 fn wait(waiting: &RefCell<Option<Waker>>, cx: &Context<'_>) {
     let mut waiting = waiting.borrow_mut();
     match &mut *waiting {
@@ -67,23 +67,23 @@ pub(crate) struct RegisteredSocket<S: Source> {
     socket: S,
     readiness: Rc<Readiness>,
     number: usize,
-    /// Room to send is watched for, too.
+    /// Writability is also polled.
     for_room: bool,
     events: Rc<EventLoop>,
 }
 
-/// A connection by TCP.
+/// A TCP connection.
 pub(crate) type Tcp = RegisteredSocket<TcpStream>;
-/// A connection by a unix socket.
+/// A Unix socket connection.
 pub(crate) type Unix = RegisteredSocket<UnixStream>;
-/// Where clients connect.
+/// A listening socket.
 pub(crate) type Listener = RegisteredSocket<TcpListener>;
 
 impl<S: Source> RegisteredSocket<S> {
-    /// Watches a socket, which must not block.
+    /// Registers a socket, which must be nonblocking.
     ///
     /// # Errors
-    /// The kernel cannot watch it.
+    /// The kernel cannot register the socket.
     pub(crate) fn new(events: &Rc<EventLoop>, mut socket: S) -> io::Result<Self> {
         let readiness = Rc::new(Readiness::default());
         let number = events.sockets.borrow_mut().insert(Rc::clone(&readiness));
@@ -92,7 +92,7 @@ impl<S: Source> RegisteredSocket<S> {
         watched.map(|()| this)
     }
 
-    /// Whether there may be something to read; if not, `cx`'s task is called when there is.
+    /// Whether data may be available; if not, the task of `cx` is woken when it is.
     pub(crate) fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
         if self.readiness.readable.get() {
             return Poll::Ready(());
@@ -101,7 +101,7 @@ impl<S: Source> RegisteredSocket<S> {
         Poll::Pending
     }
 
-    /// Does what reads, as soon as there may be something to read.
+    /// Performs a read as soon as data may be available.
     fn poll_reading<T>(
         &self,
         cx: &Context<'_>,
@@ -127,7 +127,7 @@ impl<S: Source> RegisteredSocket<S> {
 
 impl<S: Source> Drop for RegisteredSocket<S> {
     fn drop(&mut self) {
-        // It fails for a socket that never came to be watched.
+        // This fails for a socket that was never registered.
         let _ = self.events.registry.deregister(&mut self.socket);
         self.events.sockets.borrow_mut().try_remove(self.number);
     }
@@ -143,14 +143,14 @@ impl Listener {
     /// The next connection.
     ///
     /// # Errors
-    /// It cannot be taken; most often for want of a file descriptor.
+    /// The connection cannot be accepted, usually for lack of a file descriptor.
     pub(crate) async fn accept(&self) -> io::Result<Tcp> {
         let accept = |listener: &TcpListener| listener.accept();
         let (stream, _) = std::future::poll_fn(|cx| self.poll_reading(cx, accept)).await?;
         RegisteredSocket::new(&self.events, stream)
     }
 
-    /// A connection that the kernel has taken for us already; `None` when there is none, or it cannot be taken.
+    /// A connection from the listen queue; `None` if there is none, or it cannot be accepted.
     pub(crate) fn accept_now(&self) -> Option<Tcp> {
         let (stream, _) = self.socket.accept().ok()?;
         RegisteredSocket::new(&self.events, stream).ok()
@@ -163,7 +163,7 @@ impl Tcp {
         self.socket.peer_addr()
     }
 
-    /// Looks at what has come, as soon as there is something, and leaves it there.
+    /// Waits for data and returns it without consuming it.
     pub(crate) async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         std::future::poll_fn(|cx| self.poll_reading(cx, |stream| stream.peek(buffer))).await
     }
@@ -173,18 +173,18 @@ impl<S: Source> RegisteredSocket<S>
 where
     for<'a> &'a S: Read + Write,
 {
-    /// Reads what is there into `buffer`: how many bytes, zero at the end of the stream.
+    /// Reads available data into `buffer`, and returns its length; zero at EOF.
     pub(crate) fn poll_take(&self, cx: &Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let read = ready!(self.poll_reading(cx, |mut stream| stream.read(buffer)))?;
-        // What is shorter than it might be was all that was there.
+        // A short read has drained the socket.
         if read > 0 && read < buffer.len() {
             self.readiness.readable.set(self.readiness.ended.get());
         }
         Poll::Ready(Ok(read))
     }
 
-    /// Whether anything has come, the end of the stream included, since all was read; what has come may be lost. No
-    /// system call when nothing has.
+    /// Whether data or EOF has arrived since the socket was drained; that data may be lost. Needs no system call if
+    /// nothing has arrived.
     pub(crate) fn has_news(&self) -> bool {
         let would_block = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         let readable = &self.readiness.readable;
@@ -194,7 +194,7 @@ where
         readable.get()
     }
 
-    /// Sends what there is room for.
+    /// Sends as much as the socket accepts.
     pub(crate) fn poll_send(&mut self, cx: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             if self.readiness.full.get() {
@@ -217,7 +217,7 @@ where
         }
     }
 
-    /// The kernel tells at once what is so already.
+    /// The kernel immediately reports readiness that already holds.
     fn watch_for_room(&mut self, for_room: bool) -> io::Result<()> {
         let both = Interest::READABLE | Interest::WRITABLE;
         let interest = if for_room { both } else { Interest::READABLE };

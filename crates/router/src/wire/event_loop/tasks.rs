@@ -17,7 +17,7 @@ struct Task {
 }
 
 pub(crate) struct Tasks {
-    /// By their numbers; the one that runs is not in its place.
+    /// Indexed by task number. The running task is removed from its slot.
     all: RefCell<Slab<Option<Task>>>,
     run_queue: Arc<RunQueue>,
 }
@@ -34,27 +34,27 @@ impl Tasks {
         place.insert(Some(Task { work, call, waker }));
     }
 
-    /// Lets a task go on until it waits again. Its number may be that of one that has ended, or of its successor, which
-    /// then looks once for nothing.
+    /// Runs a task until it waits again. The number can belong to a finished task, or to its successor, which then gets
+    /// a spurious poll.
     pub(crate) fn step(&self, number: usize) {
         let place = self.all.borrow_mut().get_mut(number).and_then(Option::take);
         let Some(mut task) = place else { return };
         task.call.is_answered();
         let mut context = Context::from_waker(&task.waker);
-        // A panic is told by the process's hook. What the task held is given back, and the others go on.
+        // The process's hook reports a panic. The task's resources are released, and the other tasks continue.
         let outcome = catch_unwind(AssertUnwindSafe(|| task.work.as_mut().poll(&mut context)));
         let mut all = self.all.borrow_mut();
         if matches!(outcome, Ok(Poll::Pending)) {
             all[number] = Some(task);
         } else {
             all.remove(number);
-            // What it drops may begin other tasks.
+            // Dropping the task may spawn other tasks.
             drop(all);
             drop(task);
         }
     }
 
-    /// Ends them all.
+    /// Drops all tasks.
     pub(crate) fn end(&self) {
         loop {
             let all = std::mem::take(&mut *self.all.borrow_mut());

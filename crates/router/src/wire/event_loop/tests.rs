@@ -13,14 +13,14 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-/// Two ends of a connection, one of them watched.
+/// Both ends of a connection, one of them registered with the loop.
 fn pair(events: &Rc<EventLoop>) -> (Unix, UnixStream) {
     let (own, peer) = UnixStream::pair().unwrap();
     own.set_nonblocking(true).unwrap();
     (Unix::new(events, mio::net::UnixStream::from_std(own)).unwrap(), peer)
 }
 
-/// Lets the thread wait for its sockets until another thread has rested for so long.
+/// Lets the thread wait for its sockets until another thread has slept for this long.
 async fn rest(ms: u64) {
     let (done, rested) = oneshot::channel();
     thread::spawn(move || {
@@ -31,7 +31,7 @@ async fn rest(ms: u64) {
 }
 
 #[test]
-fn what_the_peer_reads_wakes_nobody_and_what_it_sends_does_once() {
+fn a_reader_is_woken_once_by_incoming_data_and_not_by_writability() {
     run(async |events| {
         let (own, mut peer) = pair(&events);
         let (looks, got) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
@@ -57,7 +57,7 @@ fn what_the_peer_reads_wakes_nobody_and_what_it_sends_does_once() {
 }
 
 #[test]
-fn who_has_no_room_is_woken_when_there_is_some() {
+fn a_blocked_writer_is_woken_when_the_socket_becomes_writable() {
     const BYTES: usize = 8 << 20;
     run(async |events| {
         let (mut own, mut peer) = pair(&events);
@@ -80,7 +80,7 @@ fn who_has_no_room_is_woken_when_there_is_some() {
 }
 
 #[test]
-fn an_idle_socket_tells_of_what_has_come_and_of_its_end() {
+fn an_idle_socket_reports_incoming_data_and_eof() {
     run(async |events| {
         let (own, mut peer) = pair(&events);
         rest(20).await;
@@ -97,7 +97,7 @@ fn an_idle_socket_tells_of_what_has_come_and_of_its_end() {
 }
 
 #[test]
-fn the_end_behind_the_last_bytes_is_not_missed() {
+fn eof_after_the_last_bytes_is_detected() {
     run(async |events| {
         let (mut own, mut peer) = pair(&events);
         peer.write_all(b"the last").unwrap();
@@ -112,7 +112,7 @@ fn the_end_behind_the_last_bytes_is_not_missed() {
 }
 
 #[test]
-fn who_always_has_something_to_read_does_not_keep_the_others_waiting() {
+fn a_busy_reader_does_not_starve_other_tasks() {
     run(async |events| {
         let (mut busy, mut peer) = pair(&events);
         thread::spawn(move || while peer.write_all(&[0; 4096]).is_ok() {});
@@ -132,7 +132,7 @@ fn who_always_has_something_to_read_does_not_keep_the_others_waiting() {
 }
 
 #[test]
-fn a_task_that_panics_ends_alone_and_gives_back_what_it_held() {
+fn a_panicking_task_releases_its_resources_and_does_not_affect_other_tasks() {
     let held = Rc::new(());
     let output = run(async |events| {
         let own = Rc::clone(&held);
@@ -150,12 +150,12 @@ fn a_task_that_panics_ends_alone_and_gives_back_what_it_held() {
         Rc::strong_count(&held)
     });
     assert_eq!(output.unwrap(), 2);
-    // Those that are left end with the loop.
+    // The remaining tasks end with the loop.
     assert_eq!(Rc::strong_count(&held), 1);
 }
 
 #[test]
-fn calls_of_other_threads_are_never_missed() {
+fn wakeups_from_other_threads_are_never_lost() {
     let (ask, asked) = std::sync::mpsc::channel::<oneshot::Sender<u32>>();
     let other = thread::spawn(move || {
         for (number, answer) in asked.into_iter().enumerate() {

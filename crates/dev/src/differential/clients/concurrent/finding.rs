@@ -9,6 +9,9 @@ use super::schedule::Schedule;
 pub enum Anomaly {
     /// A statement ended although a plain server makes it wait for a lock.
     MissingWait,
+    /// A statement checked a constraint without waiting for another node's transaction. The committed transactions
+    /// have an outcome of a plain server, so this is counted, but is not a failure.
+    EarlyCheck,
     /// A statement returned rows or a row count that a plain server cannot return.
     WrongResult,
     /// A statement ended with an SQLSTATE that a plain server cannot return.
@@ -48,6 +51,7 @@ impl fmt::Display for Anomaly {
     fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = match self {
             Self::MissingWait => "missing wait",
+            Self::EarlyCheck => "early check",
             Self::WrongResult => "wrong result",
             Self::WrongSqlstate { expected, actual } => {
                 return write!(output, "{actual} instead of {expected}");

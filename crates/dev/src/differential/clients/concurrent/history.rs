@@ -18,7 +18,7 @@ pub(super) struct History {
 }
 
 /// One execution of a transaction block, or of a request outside a block.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Attempt {
     pub(super) session: usize,
     /// All requests of the transaction, including those that an abort has prevented.
@@ -28,6 +28,7 @@ pub(super) struct Attempt {
     pub(super) abort: Option<Outcome>,
 }
 
+#[derive(Clone)]
 pub(super) struct Call {
     pub(super) request: String,
     pub(super) span: Span,

@@ -2,6 +2,9 @@
 //!
 //! Every response counts, except those of aborted attempts. An aborted attempt may hold its locks for any part of its
 //! duration, and must leave no other trace.
+//!
+//! Between nodes, the check of a constraint does not wait for uncommitted rows (docs/sharding.md). Such a history is
+//! reported as [`Anomaly::EarlyCheck`] if its committed transactions still have a witness, and fails otherwise.
 
 use anyhow::Result;
 
@@ -11,8 +14,10 @@ use super::history::{Attempt, Call, History, Outcome, Span};
 use super::schedule::Schedule;
 use super::search::{Operation, Program, Role, observes_locks, search};
 use super::sessions::Sessions;
-use crate::differential::sandbox::transaction_state_after;
+use crate::differential::generator::Storage;
+use crate::differential::sandbox::{SUCCESS, transaction_state_after};
 
+const DUPLICATE: &str = "23505";
 /// Opens a block that reports errors like a request outside a block.
 const BEGIN_IMPLICIT: &str = "begin; set constraints all immediate";
 
@@ -24,7 +29,14 @@ pub(super) async fn check(
     history: &History,
 ) -> Result<Option<Finding>> {
     let program = interleaved(history);
-    let finding = search(fixture, sessions, &with_repeatable_read(program.clone())).await?;
+    let mut finding = search(fixture, sessions, &with_repeatable_read(program.clone())).await?;
+    if let Some(finding) = &mut finding
+        && matches!(fixture.storage, Storage::Sharded { .. })
+        && is_early_check(finding, history)
+        && search(fixture, sessions, &with_repeatable_read(by_commits(history))).await?.is_none()
+    {
+        finding.anomaly = Anomaly::EarlyCheck;
+    }
     if finding.is_some() || !schedule.is_serializable() {
         return Ok(finding);
     }
@@ -77,6 +89,64 @@ fn interleaved(history: &History) -> Program {
         }
     }
     program
+}
+
+/// Whether the statement of a finding has violated a constraint, or has inserted into a table with a concurrent writer.
+fn is_early_check(finding: &Finding, history: &History) -> bool {
+    let is_late_duplicate = matches!(&finding.anomaly,
+        Anomaly::WrongSqlstate { expected, actual } if expected == DUPLICATE && actual == SUCCESS);
+    let is_cause = |(attempt, call): &(&Attempt, &Call)| {
+        finding.detail.lines().next() == Some(&format!("{}: {}", attempt.session + 1, call.request))
+    };
+    let checks = |(attempt, call): (&Attempt, &Call)| {
+        let table = call.request.split_once(" into ").and_then(|(_, rest)| rest.split(' ').next());
+        let writes = |other: &Call| {
+            let mut forms = ["into", "update", "delete from"].into_iter();
+            table.is_some_and(|table| {
+                forms.any(|form| other.request.contains(&format!("{form} {table} ")))
+            })
+        };
+        let is_rival = |other: &&Attempt| {
+            other.session != attempt.session && other.span().overlaps(attempt.span())
+        };
+        call.outcome.sqlstate.starts_with("23")
+            || table.is_some() && fails_at_commit(attempt)
+            || history.attempts.iter().filter(is_rival).flat_map(|it| &it.calls).any(writes)
+    };
+    (finding.anomaly == Anomaly::MissingWait || is_late_duplicate)
+        && compared_calls(history).filter(is_cause).any(checks)
+}
+
+fn fails_at_commit(attempt: &Attempt) -> bool {
+    attempt.is_block()
+        && attempt
+            .calls
+            .last()
+            .is_some_and(|call| call.request == "commit" && call.outcome.sqlstate == DUPLICATE)
+}
+
+/// Like [`interleaved`], but a statement can take place at any time until its transaction ends. A transaction that
+/// inserts and rolls back counts as aborted, and a duplicate at a commit can come from any of its statements.
+fn by_commits(history: &History) -> Program {
+    let delay = |attempt: &Attempt| {
+        let received = attempt.span().received;
+        let delay = |call: &Call| Call { span: Span { received, ..call.span }, ..call.clone() };
+        let mut delayed =
+            Attempt { calls: attempt.calls.iter().map(delay).collect(), ..attempt.clone() };
+        if attempt.requests.last().is_some_and(|last| last == "rollback")
+            && attempt.requests.iter().any(|request| request.contains(" into "))
+        {
+            delayed.abort.get_or_insert_default();
+        } else if let Some(commit) = attempt.calls.last().filter(|_| fails_at_commit(attempt)) {
+            let (request, span) = (attempt.requests.join("\n"), attempt.span());
+            delayed.calls = vec![Call { request, span, outcome: commit.outcome.clone() }];
+        }
+        delayed
+    };
+    interleaved(&History {
+        attempts: history.attempts.iter().map(delay).collect(),
+        ..History::default()
+    })
 }
 
 /// Turns each committed transaction into one operation.

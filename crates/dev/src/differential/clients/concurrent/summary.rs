@@ -32,6 +32,7 @@ pub(super) struct Counts {
     retried: usize,
     refused: usize,
     starved: usize,
+    early: usize,
     pub(super) failed: usize,
 }
 
@@ -68,8 +69,10 @@ impl Summary {
         rule: &str,
         seed: u64,
         history: &History,
-        examples: Vec<Example>,
+        mut examples: Vec<Example>,
     ) {
+        let is_early =
+            examples.extract_if(.., |it| it.finding.anomaly == Anomaly::EarlyCheck).count() > 0;
         let mut is_refused = false;
         for call in history.attempts.iter().flat_map(|attempt| &attempt.calls) {
             let error = match call.outcome.sqlstate.as_str() {
@@ -96,6 +99,7 @@ impl Summary {
             counts.retried += usize::from(history.attempts.iter().any(|each| each.needs_retry()));
             counts.refused += usize::from(is_refused);
             counts.starved += usize::from(has_starved);
+            counts.early += usize::from(is_early);
             counts.failed += usize::from(!examples.is_empty());
         }
         for example in examples {
@@ -107,15 +111,16 @@ impl Summary {
 
 impl fmt::Display for Counts {
     fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { schedules, waited, presumed, retried, refused, starved, failed } = self;
-        let counts = [schedules, waited, presumed, retried, refused, starved, failed];
+        let Self { schedules, waited, presumed, retried, refused, starved, early, failed } = self;
+        let counts = [schedules, waited, presumed, retried, refused, starved, early, failed];
         counts.iter().try_for_each(|count| write!(output, "{count:10}"))
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let titles = ["schedules", "waited", "presumed", "retried", "refused", "starved", "failed"];
+        let titles =
+            ["schedules", "waited", "presumed", "retried", "refused", "starved", "early", "failed"];
         writeln!(output, "{:16}{}", "rule", titles.map(|title| format!("{title:>10}")).concat())?;
         for (rule, counts) in &self.rules {
             writeln!(output, "{rule:16}{counts}")?;

@@ -8,6 +8,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use super::{assert_stored, await_owners, await_placement, distribute, entries};
 use crate::sharding::faults::command;
+use crate::sharding::row_locks::waits_for;
 use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
 use crate::{NOTICED, drivers};
 
@@ -207,14 +208,13 @@ async fn a_child_and_the_deletion_of_its_parent_conflict(sharded: &Sharded, key:
         let parent =
             format!("insert into item (k, n, s) values ({key}, 1, 'a') on conflict do nothing");
         attempt(&sessions[0], &["delete from note where id = 99", &parent]).await.unwrap();
-        let mut commits = 0;
-        for place in order {
-            attempt(&sessions[place], &["begin", &writes[place]]).await.unwrap();
-        }
-        for place in order {
-            commits += usize::from(run(&sessions[place], "commit").await.is_ok());
-        }
-        assert_eq!(commits, 1, "{order:?}");
+        let [(first, write), (second, rival)] =
+            order.map(|place| (&sessions[place], &writes[place]));
+        attempt(first, &["begin", write]).await.unwrap();
+        let commit = async { drop(run(first, "commit").await.unwrap()) };
+        let result = waits_for(sharded, attempt(second, &[rival]), commit).await;
+        let orphans = "select count(*) from note where k not in (select k from item)";
+        assert_eq!(retry(first, orphans).await, ["0"], "{order:?}: {result:?}");
     }
 }
 

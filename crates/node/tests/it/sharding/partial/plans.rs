@@ -135,16 +135,15 @@ async fn copies_do_not_hide_later_commits(borrower: &Session, writer: &Session, 
     attempt(borrower, &[BEGIN, "delete from job where id < 50 and random() > 1"]).await.unwrap();
     retry(writer, &format!("update job set state = 7 where id = {id}")).await;
     assert_eq!(run(borrower, "select count(*), sum(state) from job").await.unwrap(), ["1000|7"]);
-    assert_eq!(run(borrower, "delete from job where state = 7").await.unwrap_err().0, "40001");
+    assert_eq!(run(borrower, "delete from job where state = 7 returning id").await.unwrap(), [id]);
     retry(borrower, "rollback").await;
 }
 
 async fn a_limit_selects_no_outdated_copy(borrower: &Session, writer: &Session, id: &str) {
     let first = "select id from job where state = 7 order by id limit 1 for update";
-    attempt(borrower, &[BEGIN, first]).await.unwrap();
-    assert_eq!(run(borrower, first).await.unwrap(), [id]);
+    attempt(borrower, &[BEGIN, "delete from job where state = 7 and random() > 1"]).await.unwrap();
     retry(writer, &format!("update job set state = 8 where id = {id}")).await;
-    assert_eq!(run(borrower, first).await.unwrap_err().0, "40001");
+    assert_eq!(run(borrower, first).await.unwrap(), [""; 0]);
     retry(borrower, "rollback").await;
 }
 
@@ -157,10 +156,24 @@ async fn copies_do_not_hide_later_deletes(borrower: &Session, writer: &Session, 
     ] {
         attempt(borrower, &[BEGIN, &sql, &sql]).await.unwrap();
         retry(writer, &format!("delete from job where id = {id}")).await;
-        assert_eq!(run(borrower, &sql).await.unwrap_err().0, "40001", "{sql}");
-        retry(borrower, "rollback").await;
-        retry(borrower, &sql).await;
+        run(borrower, &sql).await.unwrap();
+        run(borrower, "commit").await.unwrap();
+        assert_eq!(retry(writer, &format!("select id from job where id = {id}")).await, [id]);
     }
+    let (fetch, insert) = (
+        "delete from job where id < 50 and random() > 1",
+        format!("insert into job values ({id})"),
+    );
+    attempt(borrower, &[BEGIN, fetch]).await.unwrap();
+    retry(writer, &format!("delete from job where id = {id}")).await;
+    run(borrower, &insert).await.unwrap();
+    run(borrower, "commit").await.unwrap();
+
+    // A cursor keeps the copies, so an outdated one is detected instead.
+    attempt(borrower, &[BEGIN, fetch, "declare c cursor for select"]).await.unwrap();
+    retry(writer, &format!("update job set state = 9 where id = {id}")).await;
+    assert_eq!(run(borrower, "delete from job where state = 9").await.unwrap_err().0, "40001");
+    retry(borrower, "rollback").await;
 }
 
 async fn an_upsert_reports_the_violation_of_another_index(session: &Session, tenant: &str) {

@@ -168,12 +168,17 @@ async fn concurrent_definitions(definer: &Session, user: &Session) {
         ("alter view recent rename to newer", "select count(*) from newer", "40001"),
         (&total("count(*) from entry"), "select entry_total()", "0A000"),
     ] {
-        retry(user, "begin; select 1").await;
+        retry(user, "begin isolation level repeatable read; select 1").await;
         retry(definer, ddl).await;
         let error = user.query(query, &[]).await.unwrap_err();
         assert_eq!(error.code().unwrap().code(), sqlstate, "{query}: {error:?}");
         retry(user, "rollback").await;
     }
+    // Under READ COMMITTED, the next statement is analyzed with the new definition.
+    retry(user, "begin; select 1").await;
+    retry(definer, "alter view newer rename to newest").await;
+    let all = retry(definer, "select count(*) from entry").await;
+    assert_eq!(attempt(user, &["select count(*) from newest", "commit"]).await.unwrap(), all);
     // The DDL starts between the router's analysis and the call.
     retry(definer, &total("0")).await;
     let define = async {
