@@ -1,11 +1,18 @@
 # The images of docker-compose.yml, one target each. Build arguments:
-#   BASE_IMAGE    a Debian 13; also one that you have made yourself (docs/docker.md)
-#   BUILD_IMAGE   where the program is built, with Rust
-#   BINARY        a program that is built already, as a path below docker/; then BUILD_IMAGE may be any image
-#   GRAFANA_IMAGE Grafana's own image
+#   BASE_IMAGE       a Debian 13; also one that you have made yourself (docs/docker.md)
+#   BUILD_IMAGE      where the program is built, with Rust; not used with RELEASE_TARBALL or BINARY
+#   RELEASE_TARBALL  a release, as a URL or a path below docker/
+#   RELEASE_SHA256   its checksum; the default is the entry in the file SHA256SUMS next to it
+#   BINARY           a program that is built already, as a path below docker/
+#   GRAFANA_IMAGE    Grafana's own image
 ARG BASE_IMAGE=debian:trixie-slim
 ARG BUILD_IMAGE=rust:1-slim-trixie
 ARG GRAFANA_IMAGE=grafana/grafana:12.0.2
+ARG RELEASE_TARBALL=
+ARG RELEASE_SHA256=
+ARG BINARY=
+ARG PREBUILT=${RELEASE_TARBALL}${BINARY}
+ARG PREBUILT_STAGE=${PREBUILT:+base}
 
 # One user for all: it owns the volumes, and no process is root.
 FROM ${BASE_IMAGE} AS base
@@ -16,13 +23,14 @@ RUN groupadd --system --gid 999 postgres \
  && apt-get install -y --no-install-recommends ca-certificates iputils-ping postgresql-client-17 \
  && rm -rf /var/lib/apt/lists/*
 
-# Managers need the server's binaries too, to recover backups and copies of other nodes.
+# Managers need the server's binaries too, to recover backups and copies of other nodes. Java clients send the time zone
+# names of tzdata-legacy when they connect.
 FROM base AS server
 RUN mkdir -p /etc/postgresql-common/createcluster.d \
  && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.d/none.conf \
  && apt-get update \
  && apt-get install -y --no-install-recommends \
-      postgresql-17 postgresql-17-pgvector postgresql-17-pglogical postgresql-contrib-17- \
+      postgresql-17 postgresql-17-pgvector postgresql-17-pglogical postgresql-contrib-17- tzdata-legacy \
  && rm -rf /var/lib/apt/lists/* \
  && install -d -o postgres -g postgres -m 0700 /var/lib/postgresql/data /run/synapsedb /app/data/backups \
  && install -d -o postgres -g postgres /var/run/postgresql
@@ -56,11 +64,21 @@ WORKDIR /prometheus
 EXPOSE 9090
 ENTRYPOINT ["prometheus.sh"]
 
-FROM ${BUILD_IMAGE} AS binary
-ARG BINARY=
+FROM ${PREBUILT_STAGE:-$BUILD_IMAGE} AS binary
+ARG RELEASE_TARBALL
+ARG RELEASE_SHA256
+ARG BINARY
 WORKDIR /build
 COPY . .
-RUN if [ -n "$BINARY" ]; then install -D "docker/$BINARY" /out/synapsedb; else \
+RUN if [ -n "$RELEASE_TARBALL" ]; then \
+      case $RELEASE_TARBALL in \
+        *://*) apt-get update && apt-get install -y --no-install-recommends curl ;; \
+        *) (cd docker && [ -f "$RELEASE_TARBALL" ]) || { \
+          echo "error: could not find $RELEASE_TARBALL in the build context. Copy the tarball and SHA256SUMS to docker/," \
+            "and set RELEASE_TARBALL to the file's name, or use ./start.sh --docker --release FILE." >&2; exit 1; } ;; \
+      esac \
+      && cd docker && ../scripts/fetch-release.sh "$RELEASE_TARBALL" /out/synapsedb "$RELEASE_SHA256"; \
+    elif [ -n "$BINARY" ]; then install -D "docker/$BINARY" /out/synapsedb; else \
       apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev make pkg-config libclang-dev \
       && cargo build --profile dist --locked --package synapsedb && install -D target/dist/synapsedb /out/synapsedb; \
     fi
@@ -78,13 +96,17 @@ WORKDIR /var/lib/synapsedb
 EXPOSE 5001 5002 7401 8080-8083 8404
 ENTRYPOINT ["manager.sh"]
 
-# Agent and server in one container.
+# Agent and server in one container. The scripts of the Helm chart need curl and jq.
 FROM postgres AS node
+USER root
+RUN apt-get update \
+ && apt-get install -y --no-install-recommends curl jq \
+ && rm -rf /var/lib/apt/lists/* \
+ && install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb
 COPY --from=binary /out/synapsedb /usr/local/bin/
 COPY docker/synapsedb.sh /usr/local/sbin/synapsedb
 COPY docker/node.sh docker/ready.sh /usr/local/bin/
-USER root
-RUN install -d -o postgres -g postgres -m 0711 /var/lib/synapsedb
+COPY docker/kubernetes /usr/local/lib/synapsedb/kubernetes
 USER postgres
 STOPSIGNAL SIGTERM
 EXPOSE 5001 5002 7401 8080-8083 8404

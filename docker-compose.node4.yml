@@ -9,6 +9,8 @@ x-build: &build
     BASE_IMAGE: ${BASE_IMAGE:-debian:trixie-slim}
     BUILD_IMAGE: ${BUILD_IMAGE:-rust:1-slim-trixie}
     BINARY: ${BINARY:-}
+    RELEASE_TARBALL: ${RELEASE_TARBALL:-}
+    RELEASE_SHA256: ${RELEASE_SHA256:-}
     GRAFANA_IMAGE: ${GRAFANA_IMAGE:-grafana/grafana:12.0.2}
 
 services:

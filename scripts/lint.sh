@@ -3,6 +3,9 @@
 #   scripts/lint.sh shell     with shellcheck
 #   scripts/lint.sh python    with ruff, configured in ruff.toml
 #   scripts/lint.sh console   the format, lints and types of the web console, with deno
+#   scripts/lint.sh workflows the GitHub Actions workflows, with actionlint
+#   scripts/lint.sh chart     the Helm chart, with helm
+#   scripts/lint.sh manual    the links and anchors of the manual's site, with mdbook
 set -euo pipefail
 
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -29,8 +32,16 @@ case ${1:-} in
 shell) scripts sh | xargs shellcheck --external-sources ;;
 python) scripts py | xargs ruff check --no-cache --quiet ;;
 console) cd crates/console && deno fmt --quiet --check && deno lint --quiet assets && deno check --quiet assets/main.js ;;
+workflows) actionlint .github/workflows/*.yml ;;
+chart) helm lint --quiet --strict charts/synapsedb --set image.repository=synapsedb ;;
+manual)
+    site=$(mktemp -d)
+    trap 'rm -rf "$site"' EXIT
+    MDBOOK_LOG=warn mdbook build --dest-dir "$site"
+    scripts/manual.py check "$site"
+    ;;
 *)
-    echo 'usage: scripts/lint.sh shell|python|console' >&2
+    echo 'usage: scripts/lint.sh shell|python|console|workflows|chart|manual' >&2
     exit 2
     ;;
 esac

@@ -1,25 +1,26 @@
 #!/usr/bin/env bash
 # Makes a Debian package of the program, its unit for systemd, its manual pages and its shell completions:
-#   scripts/package.sh [PROGRAM]    the program; without it, one is built with `cargo build --profile dist`
-# It needs dpkg-deb. The package runs on systems that are no older than the one on which the program was built.
+#   scripts/package.sh [PROGRAM [DIRECTORY]]    without PROGRAM, one is built with `cargo build --profile dist`
+# It needs dpkg-deb and binutils. The package runs on systems that are no older than the one on which the program was built.
 set -euo pipefail
 umask 022
 
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-program=${1:-}
-case $program in
+case ${1:-} in
 -*)
-    sed -n '2,4s/^# //p' scripts/package.sh
+    sed -n '2,4s/^# //p' "${BASH_SOURCE[0]}"
     exit
     ;;
 esac
+program=${1:+$(realpath -- "$1")} directory=${2:+$(realpath -m -- "$2")}
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
 if [ -z "$program" ]; then
     cargo build --profile dist --locked --package synapsedb
     program=${CARGO_TARGET_DIR:-target}/dist/synapsedb
 fi
 version=$("$program" version | cut -d' ' -f2)
 architecture=$(dpkg --print-architecture)
-libc=$(dpkg-query -W -f '${Version}' libc6 | sed 's/-.*//')
+# The program may have been built on another system.
+libc=$(objdump -p "$program" | sed -n 's/.* GLIBC_\([0-9.]*\)$/\1/p' | sort -V | tail -n 1)
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 chmod 0755 "$root"
@@ -42,7 +43,7 @@ Version: $version
 Architecture: $architecture
 Maintainer: The SynapseDB authors <packages@synapsedb.invalid>
 Depends: libc6 (>= $libc), postgresql-18 | postgresql-17 | postgresql-16 | postgresql-15
-Recommends: postgresql-18-pgvector | postgresql-17-pgvector | postgresql-16-pgvector
+Recommends: postgresql-18-pgvector | postgresql-17-pgvector | postgresql-16-pgvector, tzdata-legacy
 Section: database
 Priority: optional
 Description: one database made of stock PostgreSQL servers
@@ -58,6 +59,7 @@ if [ "$1" = remove ] && [ -d /run/systemd/system ]; then
 fi
 PRERM
 chmod 0755 "$root/DEBIAN/postinst" "$root/DEBIAN/prerm"
-file=synapsedb_${version}_$architecture.deb
+mkdir -p "${directory:-.}"
+file=${directory:+$directory/}synapsedb_${version}_$architecture.deb
 dpkg-deb --root-owner-group --build "$root" "$file" >/dev/null
 echo "$file"

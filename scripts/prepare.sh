@@ -60,11 +60,13 @@ foreign_server() {
     return 1
 }
 
+# Whether bindgen will find libclang. It cannot use libclang-cpp, the C++ interface that other packages install.
 has_libclang() {
-    local file
-    for file in /usr/lib/llvm-*/lib/libclang*.so* /usr/lib/*/libclang*.so* /usr/lib64/libclang*.so* \
-        "${LIBCLANG_PATH:-/nonexistent}"/libclang*.so*; do
-        [ -e "$file" ] && return 0
+    local folder file
+    for folder in /usr/lib/llvm-*/lib /usr/lib/* /usr/lib /usr/lib64 "${LIBCLANG_PATH:-/nonexistent}"; do
+        for file in "$folder"/libclang.so* "$folder"/libclang-[0-9]*.so*; do
+            [ -e "$file" ] && return 0
+        done
     done
     return 1
 }
@@ -145,6 +147,7 @@ build_vector() {
 }
 
 # Makes sure that there is a PostgreSQL with pgvector. More packages may be named, which are installed with it.
+# If NO_COMPILER is set, pgvector is omitted where the system has no package of it.
 prepare_postgres() {
     local major packages=() build_vector=''
     major=$(installed_major)
@@ -174,12 +177,17 @@ prepare_postgres() {
     if ! has_vector "$major"; then
         if apt_has "postgresql-$major-pgvector"; then
             packages+=("postgresql-$major-pgvector")
+        elif [ -n "${NO_COMPILER:-}" ]; then
+            say 'this system has no package of pgvector; everything except the extension "vector" works without it'
         else
             packages+=("postgresql-server-dev-$major" gcc libc6-dev make)
             build_vector=yes
         fi
     fi
     packages+=("$@")
+    if [ -n "$have_server" ] && [ "${#packages[@]}" -eq 0 ]; then return; fi
+    # Java clients send old names of time zones when they connect.
+    if [ ! -e /usr/share/zoneinfo/Asia/Calcutta ] && apt_has tzdata-legacy; then packages+=(tzdata-legacy); fi
     local list="${packages[*]}"
     [ -n "$have_server" ] || list="postgresql-$major postgresql-client-$major $list"
     # shellcheck disable=SC2086

@@ -1,5 +1,4 @@
-# Provides promtool, shellcheck, ruff, deno, moto and other versions of PostgreSQL for test.sh, which sources this file
-# after prepare.sh.
+# Provides the linters, moto and other versions of PostgreSQL for test.sh, which sources this file after prepare.sh.
 # Missing tools are unpacked into the build directory. That needs no root, and does not start the Prometheus service,
 # whose port the Docker test uses.
 # shellcheck shell=bash
@@ -52,6 +51,14 @@ conda_programs() {
     [ -d "$folder/$1/bin" ] ||
         micromamba create --quiet --yes --prefix "$folder/$1" --channel conda-forge "${@:2}" >&2 || return 1
     echo "$folder/$1/bin"
+}
+
+# Puts actionlint, Helm and mdBook on the PATH. A tool that cannot be installed is reported by the check that needs it.
+prepare_deployment_linters() {
+    local folder
+    if ! command -v actionlint >/dev/null && folder=$(conda_programs actionlint actionlint); then PATH=$PATH:$folder; fi
+    if ! command -v helm >/dev/null && folder=$(conda_programs helm kubernetes-helm); then PATH=$PATH:$folder; fi
+    if ! command -v mdbook >/dev/null && folder=$(conda_programs mdbook mdbook=0.5); then PATH=$PATH:$folder; fi
 }
 
 postgresql_programs() {
