@@ -184,11 +184,15 @@ async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
         create table base (id int primary key);
         create table derived (email citext, primary key (id)) inherits (base);
         alter table base add tenant text; insert into derived values (1, 'Ann', 'acme');
-        create view invited as select derived.* from derived join (select 'ann'::citext as email) i using (email)";
+        create view invited as select derived.* from derived join (select 'ann'::citext as email) i using (email);
+        create schema custom; set search_path = public, custom;
+        create function same_length(varchar, varchar) returns boolean immutable return length($1) = length($2);
+        create operator custom.= (function = same_length, leftarg = varchar, rightarg = varchar);
+        create view alike as select * from derived where tenant::varchar is not distinct from 'four'::varchar";
     let write = router(cluster, 1);
     psql(&write.in_database("original"), schema);
     psql(&write, "create database dumped template original");
-    for sql in ["table derived", "table invited"] {
+    for sql in ["table derived", "table invited", "table alike"] {
         assert_rows(cluster, "dumped", sql, &["1|Ann|acme"]).await;
     }
 }

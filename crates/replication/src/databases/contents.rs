@@ -6,25 +6,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::Result;
 use synapsedb_cluster::postgres;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
-use synapsedb_pg::sql::script;
 use synapsedb_pg::sql::script::{Kind, ScriptStatement};
-use tokio::time::timeout;
 
-use super::entry::Definitions;
+use super::dump::{Definition, Definitions, ObjectAddress, dump};
 use super::instances::Manager;
 use crate::lifecycle::catalog::ServerDatabase;
 
-/// Writers wait during a dump, and one of them could hold a lock that the dump needs.
-const DUMP_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many statements one query puts into the stream.
 const BATCH_STATEMENTS: usize = 200;
 const PRE_DATA: &str = "--section=pre-data";
@@ -65,6 +60,7 @@ pub(super) async fn publish(
     for statement in after {
         copy.statement(statement);
     }
+    copy.object = None;
     for (tag, text) in std::mem::take(&mut copy.deferred) {
         copy.queue(tag, &text, None, None);
     }
@@ -123,7 +119,7 @@ async fn dump_definitions(
 
 /// Identifies the definitions and rows of a database, unless it has contents that a digest does not cover.
 pub(super) async fn digest(client: &Client, definitions: &Definitions) -> Result<Option<String>> {
-    let texts: Vec<_> = definitions.iter().flatten().map(|statement| &*statement.text).collect();
+    let texts: Vec<_> = definitions.iter().flatten().map(|it| &*it.statement.text).collect();
     let sql = "select synapsedb.contents_digest($1)";
     Ok(client.query_one(sql, &[&texts.join(";\n")]).await?.get(0))
 }
@@ -134,14 +130,17 @@ struct SchemaCopy {
     queued: Vec<serde_json::Value>,
     /// The dump's current session user.
     role: Option<String>,
+    /// The object that the current statement defines.
+    object: Option<ObjectAddress>,
     settings: BTreeMap<String, String>,
     /// The statements that the agent runs last, with their tags.
     deferred: Vec<(&'static str, String)>,
 }
 
 impl SchemaCopy {
-    fn statement(&mut self, statement: ScriptStatement) {
-        let ScriptStatement { text, tag, kind, .. } = statement;
+    fn statement(&mut self, definition: Definition) {
+        let ScriptStatement { text, tag, kind, .. } = definition.statement;
+        self.object = definition.object;
         let role = self.role.clone();
         match (&kind, tag) {
             (Kind::Setting(name), _) => match name.as_str() {
@@ -181,7 +180,14 @@ impl SchemaCopy {
     }
 
     fn queue(&mut self, tag: &str, text: &str, role: Option<&str>, extension: Option<&str>) {
-        self.queued.push(serde_json::json!([tag, text, role, extension, self.settings]));
+        self.queued.push(serde_json::json!([
+            tag,
+            text,
+            role,
+            extension,
+            self.settings,
+            self.object
+        ]));
     }
 
     async fn flush(&mut self, client: &Client) -> Result<()> {
@@ -199,22 +205,4 @@ fn unquote(text: &str) -> String {
         Some(text.strip_prefix(quote)?.strip_suffix(quote)?.replace(&quote.repeat(2), quote))
     };
     within("'").or_else(|| within("\"")).unwrap_or_else(|| text.to_owned())
-}
-
-async fn dump(
-    binaries: &postgres::Binaries,
-    database: &ServerDatabase,
-    sections: &[&str],
-) -> Result<Vec<ScriptStatement>> {
-    let mut command = database.config.command(&binaries.program("pg_dump"));
-    command.args(["--encoding=UTF8", "--use-set-session-authorization"]);
-    command.args(["--no-subscriptions", "--no-blobs"]).args(sections);
-    let output = timeout(DUMP_TIMEOUT, command.output())
-        .await
-        .context("pg_dump timed out")?
-        .context("could not run pg_dump")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-    let text = String::from_utf8(output.stdout)?;
-    let parsed = tokio::task::spawn_blocking(move || script::read(&text)).await?;
-    parsed.map_err(|error| anyhow!("could not parse the output of pg_dump: {}", error.message))
 }

@@ -12,20 +12,17 @@ use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
-use synapsedb_pg::sql::script::ScriptStatement;
 use synapsedb_replica::this_node::ThisNode;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::dump::Definitions;
 use crate::monitoring;
 
 /// How long after a copy further copies of a template are expected.
 const COPY_EXPECTED: Duration = Duration::from_secs(30);
 /// The idle time after which such a template is suspended.
 const TEMPLATE_IDLE: Duration = Duration::from_millis(500);
-
-/// The statements of `pg_dump` that precede and follow the rows.
-pub(super) type Definitions = [Vec<ScriptStatement>; 2];
 
 /// The results of `contents_digest()` and `sequence_states()`.
 pub(super) type ContentsSummary = (String, String);

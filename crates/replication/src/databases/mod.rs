@@ -14,6 +14,7 @@ mod archive_hold;
 mod clones;
 mod commands;
 mod contents;
+mod dump;
 mod entry;
 mod handle;
 mod instances;

@@ -48,17 +48,22 @@ begin
 end
 $begin$;
 
--- pg_dump cannot qualify the equality operator of JOIN USING, NULLIF, IS DISTINCT FROM and CASE. Without its extension's schema,
--- citext values would be compared as text.
-create or replace function synapsedb.copy_search_path(tag text, statement text) returns text language plpgsql stable
+drop function if exists synapsedb.copy_search_path(text, text), synapsedb.copy_statement(text, text, text, text, jsonb);
+
+-- The search_path for a statement that defines an object. pg_dump cannot qualify the equality operator of JOIN USING, NULLIF,
+-- IS DISTINCT FROM and CASE, so the path has the schemas of those that the object or its parts use. Otherwise, citext values
+-- would be compared as text.
+create or replace function synapsedb.definition_search_path(tag text, catalog oid, object oid) returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $path$
 declare
     schemas text;
 begin
-    if statement ~ 'JOIN .* USING [(]|NULLIF[(]|IS DISTINCT FROM|CASE ' then
-        select string_agg(distinct oprnamespace::regnamespace::text, ', ') into schemas
-        from pg_operator o join pg_depend on (classid, objid, deptype) = (o.tableoid, o.oid, 'e') where oprname = '=';
-    end if;
+    select string_agg(distinct oprnamespace::regnamespace::text, ', ') into schemas
+    from (select catalog, object union
+        select classid, objid from pg_depend where (refclassid, refobjid) = (catalog, object) and deptype in ('a', 'i')) part (classid, objid)
+    join pg_depend used using (classid, objid)
+    join pg_operator o on (o.tableoid, o.oid) = (used.refclassid, used.refobjid)
+    where oprname = '=';
     return concat_ws(', ', 'pg_catalog', schemas, case when tag ~ 'INDEX$' then 'public' end, 'pg_temp');
 end
 $path$;
@@ -91,7 +96,7 @@ end
 $order$;
 
 -- Has the other nodes run a statement of pg_dump as a role. Without a role, it runs as the owner of `extension` or as the agent.
-create or replace function synapsedb.copy_statement(tag text, statement text, role text, extension text, settings jsonb)
+create or replace function synapsedb.copy_statement(tag text, statement text, role text, extension text, settings jsonb, path text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $statement$
 declare
     -- The database may have another name when a node runs this.
@@ -99,7 +104,7 @@ declare
     needs_grant boolean;
 begin
     if tag = 'CREATE TABLE' and strpos(statement, E'\nINHERITS (') > 0 then
-        perform synapsedb.copy_statement(s.tag, s.query, role, extension, settings) from synapsedb.with_column_order(statement) s;
+        perform synapsedb.copy_statement(s.tag, s.query, role, extension, settings, path) from synapsedb.with_column_order(statement) s;
         if found then
             return;
         end if;
@@ -113,7 +118,7 @@ begin
             format('do %L', format(on_database, 'grant create on database %I to %I', role)), current_user);
     end if;
     perform synapsedb.tell_ddl(json_build_object('tag', tag, 'query', statement, 'ordinal', 1, 'whole', true, 'role', role,
-        'search_path', synapsedb.copy_search_path(tag, statement),
+        'search_path', path,
         'settings', settings || jsonb_build_object('synapsedb.creator', (select node::text from synapsedb.node),
             'synapsedb.ordinary_role', (not pg_has_role(role::name, 10::oid, 'usage'))::text))::text);
     if needs_grant then
@@ -276,6 +281,6 @@ $accept$;
 revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(), synapsedb.contents_digest(text),
     synapsedb.sequence_states(), synapsedb.accept_clone(integer, jsonb) from public;
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
-    synapsedb.copy_search_path(text, text), synapsedb.with_column_order(text),
-    synapsedb.copy_statement(text, text, text, text, jsonb), synapsedb.copy_database_rows(), synapsedb.publish_copy_boundary(text, text, text),
+    synapsedb.definition_search_path(text, oid, oid), synapsedb.with_column_order(text), synapsedb.copy_database_rows(),
+    synapsedb.copy_statement(text, text, text, text, jsonb, text), synapsedb.publish_copy_boundary(text, text, text),
     synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
