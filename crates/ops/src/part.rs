@@ -54,13 +54,13 @@ pub fn run(
             // The removed node rolls back what it has prepared, and may be the only one that could publish it.
             if state.level >= Level::TERMS {
                 let what = format!("Finishing the global transactions of node {id}");
-                agents.wait(progress, &what, timeout, |agents| {
+                await_unless_removed(&agents, id, &what, timeout, progress, || {
                     agents.global_transactions_survive(id)
                 })?;
             }
             let through = await_decoding(&agents, id, timeout, progress)?;
             let what = format!("Replicating the remaining transactions of node {id}");
-            agents.wait(progress, &what, timeout, |agents| {
+            await_unless_removed(&agents, id, &what, timeout, progress, || {
                 agents.equal_among_remaining(id, through).map(drop)
             })
         })();
@@ -75,6 +75,25 @@ pub fn run(
     layout::remove_node(cluster, id).map(|()| Removal::Member)
 }
 
+/// Waits for a step of the removal, which can no longer succeed once a concurrent command has removed the node.
+fn await_unless_removed(
+    agents: &Agents<'_>,
+    id: NodeId,
+    what: &str,
+    timeout: Timeout,
+    progress: &mut dyn Progress,
+    mut check: impl FnMut() -> Result<()>,
+) -> Result<()> {
+    agents.wait(progress, what, timeout, |agents| {
+        check().or_else(|pending| if is_removed(agents, id) { Ok(()) } else { Err(pending) })
+    })
+}
+
+fn is_removed(agents: &Agents<'_>, id: NodeId) -> bool {
+    let status = agents.state_now().and_then(|state| Some(state.members.get(&id)?.status));
+    status == Some(MemberStatus::Removed)
+}
+
 /// Returns the position up to which the other nodes must apply the node's transactions, or zero if it is unknown.
 /// Later commits are not awaited, because the routers no longer use the node.
 fn await_decoding(
@@ -84,8 +103,10 @@ fn await_decoding(
     progress: &mut dyn Progress,
 ) -> Result<Lsn> {
     let (what, mut through) = (format!("Decoding the remaining transactions of node {id}"), None);
-    agents.wait(progress, &what, timeout, |agents| agents.decoded(id).map(|lsn| through = lsn))?;
-    if through.is_none() {
+    await_unless_removed(agents, id, &what, timeout, progress, || {
+        agents.decoded(id).map(|lsn| through = lsn)
+    })?;
+    if through.is_none() && !is_removed(agents, id) {
         progress.warn(&format!(
             "node {id} is not replicating. Any transactions that it has not sent remain only in its data directory"
         ));

@@ -209,6 +209,30 @@ async fn a_removal_awaits_commits_that_are_not_decoded_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_ends_when_a_concurrent_command_has_removed_the_node() {
+    let mut cluster = cluster(3).await;
+    create_table(&cluster).await;
+    crate::failover::make_primary(&cluster, 1).await;
+    let walsender = pause_decoding(&cluster, 3).await;
+    cluster.node(3).sql("set synchronous_commit = local; insert into t values (4)").await;
+    let (binary, data) = (cluster.binary().clone(), cluster.data().to_str().unwrap().to_owned());
+    let waiting = tokio::task::spawn_blocking(move || {
+        binary.output(&["node", "part", "3", "--timeout", "120", "--data", &data]).unwrap()
+    });
+    says(&cluster, &["status"], "node 3: it is being removed").await;
+    eventually("the other removal completes", NOTICED, async || {
+        let status = request_change(&cluster, json!({"remove": {"node": 3}})).await;
+        if status == 200 { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+    let removal = waiting.await;
+    process::send(walsender, Signal::CONT);
+    removal.unwrap();
+    cluster.forget(3);
+    expect_service(&cluster, "3").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_removal_of_a_stopped_node_warns_of_its_unsent_commits() {
     let cluster = cluster(3).await;
     create_table(&cluster).await;
