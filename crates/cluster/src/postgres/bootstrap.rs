@@ -4,16 +4,13 @@ use anyhow::{Context as _, Result};
 
 use synapsedb_pg::client::{Client, connect};
 
-use super::Config;
+use super::{Config, password};
 
-/// The length of a generated password: 192 random bits in hexadecimal.
-const GENERATED_DIGITS: usize = 48;
-
-/// Creates the role and the database on a managed server. Existing objects are left unchanged.
+/// Creates the role and the database. Existing objects are left unchanged. Returns the connection that it has used.
 ///
 /// # Errors
 /// The server returns an error, or the role is missing and has no verifier.
-pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Result<()> {
+pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Result<Client> {
     let client = connect(&maintenance(target)).await?;
     if !exists(&client, "SELECT 1 FROM pg_roles WHERE rolname = $1", &config.role).await? {
         let verifier = verifier(config)?;
@@ -34,7 +31,7 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
         let database = connect(target).await?;
         database.batch_execute(include_str!("add_vector.sql")).await?;
     }
-    Ok(())
+    Ok(client)
 }
 
 /// Stores the agent's generated password with one SCRAM iteration. Iterations protect only passwords that can be
@@ -42,12 +39,9 @@ pub(super) async fn ensure(config: &Config, target: &synapsedb_pg::Config) -> Re
 ///
 /// # Errors
 /// The server refuses; the previous verifier then stays valid.
-pub(super) async fn speed_up_logins(target: &synapsedb_pg::Config) -> Result<()> {
-    let is_generated = |password: &&str| {
-        password.len() == GENERATED_DIGITS && password.bytes().all(|byte| byte.is_ascii_hexdigit())
-    };
-    let Some(password) = target.password.as_deref().filter(is_generated) else { return Ok(()) };
-    let client = connect(&maintenance(target)).await?;
+pub(super) async fn reduce_iterations(client: Client, target: &synapsedb_pg::Config) -> Result<()> {
+    let generated = target.password.as_deref().filter(|text| password::is_generated(text));
+    let Some(password) = generated else { return Ok(()) };
     let is_slow =
         "SELECT 1 FROM pg_authid WHERE rolname = $1 AND rolpassword LIKE 'SCRAM-SHA-256$4096:%'";
     if exists(&client, is_slow, &target.user).await? {

@@ -46,7 +46,7 @@ pub use attached::{check_once, target as attached_target};
 pub use binaries::Binaries;
 pub use data_dir::major_of;
 pub use os_user::OsUser;
-pub use password::{has_default_password, verifier};
+pub use password::{generate_secret, has_default_password, verifier};
 pub use probe::ServerInfo;
 pub use server::{is_running, stop_leftover, stop_reporting};
 pub use task::Task;

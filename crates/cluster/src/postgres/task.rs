@@ -189,14 +189,16 @@ impl Task {
                 Probe::Alive(_) => {}
                 other => return other,
             }
-            if let Err(error) = bootstrap::speed_up_logins(&self.target).await {
+            let client = match bootstrap::ensure(&self.config, &self.target).await {
+                Ok(client) => client,
+                Err(error) => {
+                    let message = format!("could not create the role and the database: {error:#}");
+                    tracing::warn!("{message}");
+                    return Probe::Failed(message);
+                }
+            };
+            if let Err(error) = bootstrap::reduce_iterations(client, &self.target).await {
                 tracing::debug!("could not replace the verifier of the agent's role: {error:#}");
-            }
-            if let Err(error) = bootstrap::ensure(&self.config, &self.target).await {
-                tracing::warn!("could not create the role and the database: {error:#}");
-                return Probe::Failed(format!(
-                    "could not create the role and the database: {error:#}"
-                ));
             }
         }
         prober.probe(&self.target, self.config.probe_timeout_ms).await

@@ -5,7 +5,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rand::RngCore as _;
 use synapsedb_cluster::os::files::{
     clear_partial, make_dir, publish_dir, write_atomic, write_json,
 };
@@ -161,7 +160,7 @@ fn save_intent(
 ) -> Result<Cluster> {
     let cluster_id = Uuid::new_v4();
     let password = options.password.as_deref().unwrap_or(postgres::DEFAULT_PASSWORD);
-    let http_token = Some(secret());
+    let http_token = Some(postgres::generate_secret());
     let nodes = nodes.into_iter().map(|(id, ports, host)| Node {
         id,
         uuid: Uuid::new_v4(),
@@ -307,18 +306,11 @@ pub(super) fn create_node_with(
     put_tls(&tls)?;
     let secrets = partial.join("secrets");
     make_dir(&secrets, 0o700)?;
-    write_atomic(&secrets.join("agent.password"), secret().as_bytes(), 0o600)?;
+    write_atomic(&secrets.join("agent.password"), postgres::generate_secret().as_bytes(), 0o600)?;
     write_atomic(&secrets.join("role.verifier"), cluster.role_verifier.as_bytes(), 0o600)?;
     if let Some(token) = &cluster.http_token {
         write_atomic(&secrets.join("http.token"), format!("{token}\n").as_bytes(), 0o600)?;
     }
     write_atomic(&partial.join("agent.toml"), agent_toml::text(cluster, node).as_bytes(), 0o644)?;
     publish_dir(&partial, &dir)
-}
-
-/// A random password or token.
-fn secret() -> String {
-    let mut bytes = [0_u8; 24];
-    rand::rng().fill_bytes(&mut bytes);
-    hex::encode(bytes)
 }
