@@ -68,12 +68,7 @@ async fn cancel_every_wait(node: &Node) -> Infallible {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_wait_for_the_quorum_is_an_error() {
-    let cluster = binary().lay_out(1);
-    let node = cluster.node(1);
-    cluster.start().await;
-    node.sql("create table t (v int)").await;
+async fn lose_the_quorum(node: &Node) {
     eventually("the agent has configured its standby", NOTICED, async || {
         node.shows("show synchronous_standby_names", &["\"synapsedb publisher\""]).await
     })
@@ -87,6 +82,15 @@ async fn a_cancelled_wait_for_the_quorum_is_an_error() {
             .await
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_wait_for_the_quorum_is_an_error() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    cluster.start().await;
+    node.sql("create table t (v int)").await;
+    lose_the_quorum(node).await;
     let insert = "insert into t values (1)";
     let bracketed = "begin; insert into t values (1); commit; select 1";
     for (level, before, sql) in [
@@ -170,6 +174,31 @@ async fn cancel_without_warnings(node: &Node, endpoint: &Server) {
     let (mut wire, _) = Wire::login(endpoint, &[("client_min_messages", "error")]).await;
     assert_eq!(wire.query(reopens).await, ["C INSERT 0 1", "C COMMIT", "C BEGIN", "Z T"]);
     assert_eq!(wire.query("set transaction isolation level serializable").await, ["C SET", "Z T"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_wait_is_an_error_if_code_suppresses_warnings_by_a_computed_name() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    cluster.start().await;
+    let schema = "create table t (v int);
+        create procedure computed(suffix text) language plpgsql as $$ begin
+            perform set_config('client_' || suffix, 'error', true); insert into t values (1); commit; end $$;
+        create procedure dynamic(reversed text) language plpgsql as $$ begin
+            execute 'select ' || reverse(reversed); insert into t values (1); commit; end $$";
+    cluster.write_endpoint().sql(schema).await;
+    lose_the_quorum(node).await;
+    let reversed: String =
+        "set_config(''client_min_messages'', ''error'', true)".chars().rev().collect();
+    for sql in ["call computed('min_messages')".to_owned(), format!("call dynamic('{reversed}')")] {
+        let settings = [("synchronous_commit", "on")];
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
+        let response = tokio::select! {
+            response = wire.query(&sql) => response,
+            never = cancel_every_wait(node) => match never {},
+        };
+        assert!(response[response.len() - 2].contains("C=08007"), "{sql}: {response:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,6 +17,9 @@ use crate::session::context::SessionContext;
 /// How long a second connection waits. The client cannot cancel it, and its open transaction could block decoding.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CLASS: &str = "synchronous_commit";
+/// The effects of code that can set `client_min_messages` without naming it.
+const HIDDEN_SETTERS: &[Effect] =
+    &[Effect::Unknown, Effect::SetsComputed, Effect::MaySetScope, Effect::SetsParsing];
 
 /// What determines whether and how a session's commits are confirmed.
 #[derive(Default)]
@@ -45,7 +48,8 @@ impl Confirmation {
             && context.worker.markers.may_mark(&context.account.database);
     }
 
-    /// The commit, in the strongest class that the request may have used. If it is not due, the server decides.
+    /// The commit, in the strongest class that the request may have used. The server's current setting decides
+    /// whether it is needed, unless it is due or the request may have suppressed warnings only temporarily.
     pub(super) fn statement(&self, server: &Connection) -> String {
         let class = match server.applied.get(CLASS).map(String::as_str) {
             _ if self.effects.has(&[Effect::AwaitsApply]) => "'remote_apply'",
@@ -54,7 +58,8 @@ impl Confirmation {
             Some("on" | "remote_write") => "'on'",
             Some(_) | None => "null",
         };
-        CONFIRM.replace("$1", class) + if self.is_due { " or true" } else { "" }
+        let is_needed = self.is_due || self.effects.has(HIDDEN_SETTERS);
+        CONFIRM.replace("$1", class) + if is_needed { " or true" } else { "" }
     }
 
     /// Commits on a second connection. The result is whether the members have confirmed that commit.
