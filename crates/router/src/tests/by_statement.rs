@@ -9,7 +9,7 @@ use synapsedb_pg::conn::Connection;
 async fn answers(connection: &mut Connection, cycles: usize) -> String {
     let (mut tags, mut ready) = (String::new(), 0);
     while ready < cycles {
-        let next = tokio::time::timeout(Duration::from_secs(10), connection.reader().next()).await;
+        let next = tokio::time::timeout(PATIENCE, connection.reader().next()).await;
         let next = next.unwrap_or_else(|_| panic!("it hangs behind {tags}")).unwrap();
         let (tag, body) = next;
         tags.push(char::from(tag));

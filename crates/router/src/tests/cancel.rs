@@ -1,6 +1,7 @@
 //! A cancel request cancels only its intended statement, however long the request is delayed.
 
 use tokio::net::TcpListener;
+use tokio::sync::Barrier;
 
 use super::*;
 
@@ -9,16 +10,20 @@ const DELAY: Duration = Duration::from_millis(500);
 /// The code that identifies a cancel request, in place of a version.
 const CANCEL: [u8; 4] = 80_877_102_u32.to_be_bytes();
 
-/// Starts a proxy that delays cancel requests to a server, and returns its address.
-async fn slow_for_cancels(to: u16) -> String {
+/// Starts a proxy that delays cancel requests to a server, and returns its address. A request waits twice for `steps`:
+/// to report its arrival, and before its delay starts.
+async fn slow_for_cancels(to: u16, steps: Arc<Barrier>) -> String {
     let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = door.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = door.accept().await {
+            let steps = Arc::clone(&steps);
             tokio::spawn(async move {
                 let mut first = [0; 8];
                 client.read_exact(&mut first).await.unwrap();
                 if first[4..] == CANCEL {
+                    steps.wait().await;
+                    steps.wait().await;
                     tokio::time::sleep(DELAY).await;
                 }
                 let mut server = TcpStream::connect(("127.0.0.1", to)).await.unwrap();
@@ -33,7 +38,8 @@ async fn slow_for_cancels(to: u16) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_cancel_request_does_not_hit_the_next_client() {
     let server = Server::start();
-    let address = slow_for_cancels(server.port).await;
+    let (gate, steps) = (Gate::close(&server).await, Arc::new(Barrier::new(2)));
+    let address = slow_for_cancels(server.port, Arc::clone(&steps)).await;
     let config = Config { pool_size: 1, workers: 1, server_tls: ServerTls::Off, ..config() };
     let running = start_with(config, &[address], Some(1), &server.address());
     let (one, other) =
@@ -42,12 +48,15 @@ async fn a_late_cancel_request_does_not_hit_the_next_client() {
     one.batch_execute("select").await.unwrap();
     let token = one.cancel_token();
     let cancel = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        gate.reached().await;
         token.cancel_query(NoTls).await.unwrap();
+        within("the request is in flight", PATIENCE, async { _ = steps.wait().await }).await;
+        gate.open().await;
     };
     // The statement has ended when the request arrives.
-    let (ended, ()) = tokio::join!(one.batch_execute("select pg_sleep(0.3)"), cancel);
+    let (ended, ()) = tokio::join!(one.batch_execute(Gate::PASS), cancel);
     ended.unwrap();
+    steps.wait().await;
     // Long enough to be running when the request arrives.
     other.batch_execute("select pg_sleep(1)").await.unwrap();
     running.end().await;

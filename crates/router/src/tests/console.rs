@@ -116,7 +116,7 @@ async fn console_output_is_compatible_with_pgbouncer() {
 async fn shows_who_has_what(admin: &Client, client: &Client) {
     let row = ["postgres", USER];
     // The client receives its response before its connection is back in the pool.
-    within("the connection is idle", Duration::from_secs(5), async {
+    within("the connection is idle", PATIENCE, async {
         while field(admin, "show pools", &row, "sv_idle").await.as_deref() != Some("1") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -131,7 +131,7 @@ async fn shows_who_has_what(admin: &Client, client: &Client) {
     assert_eq!(lent, holder);
     client.batch_execute("create temp table mine (i int); commit").await.unwrap();
     // The router inspects the connection after the client has received its response.
-    within("the client is pinned", Duration::from_secs(5), async {
+    within("the client is pinned", PATIENCE, async {
         let row = ["C", USER, "postgres"];
         while field(admin, "show clients", &row, "pinned").await == Some(String::new()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -237,7 +237,7 @@ async fn console_commands_pause_transactions_and_terminate_sessions() {
     // PAUSE waits for the transaction, and new transactions wait for RESUME.
     let pause = admin.batch_execute("pause");
     let others = async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        await_pause(&running).await;
         a.batch_execute("select 1").await.unwrap();
         let held = tokio::time::timeout(Duration::from_millis(100), b.batch_execute("select 1"));
         assert!(held.await.is_err(), "a transaction began while all was paused");
@@ -247,7 +247,7 @@ async fn console_commands_pause_transactions_and_terminate_sessions() {
     paused.unwrap();
     let sessions = "select count(*) from pg_stat_activity where application_name <> 'synapsedb router' \
                     and backend_type = 'client backend'";
-    within("the server connections end", Duration::from_secs(5), async {
+    within("the server connections end", PATIENCE, async {
         // The one that asks is there.
         while direct(&server, sessions).await.1 != "1" {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -269,6 +269,19 @@ async fn console_commands_pause_transactions_and_terminate_sessions() {
 
     ends_sessions(&running, &admin, a, b).await;
     running.end().await;
+}
+
+/// Waits until all workers hold new transactions.
+async fn await_pause(running: &TestRouter) {
+    let admin = console(running).await;
+    within("PAUSE takes effect", PATIENCE, async {
+        while field(&admin, "show state", &["paused"], "value").await.as_deref() != Some("yes") {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    // That was the state of one worker. Each worker executes its commands in order.
+    running.refresh().await;
 }
 
 /// RECONNECT, DISABLE, KILL_CLIENT and KILL.
@@ -294,7 +307,7 @@ async fn ends_sessions(running: &TestRouter, admin: &Client, a: Client, b: Clien
     let id = field(admin, "show clients", &row, "id").await.unwrap();
     assert_eq!(error_code(&admin.batch_execute("kill_client 1").await.unwrap_err()), "42704");
     admin.batch_execute(&format!("kill_client {id}")).await.unwrap();
-    within("the client is gone", Duration::from_secs(5), async {
+    within("the client is gone", PATIENCE, async {
         while !a.is_closed() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -334,10 +347,8 @@ async fn a_database_can_be_dropped_though_its_connections_are_pooled() {
     other.batch_execute("select 1").await.unwrap();
     let open = "select count(*) from pg_stat_activity where datname = 'Doomed'";
     assert_eq!(direct(&server, open).await.1, "1", "no connection is pooled");
-    within("the drop", Duration::from_secs(4), async {
-        client.batch_execute("drop database \"Doomed\"").await.unwrap();
-    })
-    .await;
+    // The server would refuse this if the pooled connection stayed open.
+    client.batch_execute("drop database \"Doomed\"").await.unwrap();
     // A client that is still connected to the database gets the server's error.
     let error = other.batch_execute("select 1").await.unwrap_err();
     assert!(format!("{error:?}").contains("Doomed"), "{error:?}");

@@ -44,7 +44,9 @@ impl Drop for Firewall {
 }
 
 fn impatient() -> Config {
-    Config { keepalive_ms: 1_000, ..config() }
+    // An attempt to connect to a blocked port ends only by this timeout.
+    let connect_timeout_ms = Config::default().connect_timeout_ms;
+    Config { keepalive_ms: 1_000, connect_timeout_ms, ..config() }
 }
 
 /// A session, and the port from which it comes.

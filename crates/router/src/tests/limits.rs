@@ -60,7 +60,7 @@ async fn encryption_requests_get_one_response_each_and_injected_plaintext_is_ref
 #[tokio::test(flavor = "multi_thread")]
 async fn startup_is_limited_in_duration_and_concurrency() {
     let mut config = config();
-    (config.startup_timeout_ms, config.startups_max) = (1_000, 2);
+    (config.startup_timeout_ms, config.startups_max) = (3_000, 2);
     let running = start(config, &nowhere(), Some(1));
     let begun = Instant::now();
     let port = running.port(Endpoint::Read);
@@ -69,14 +69,14 @@ async fn startup_is_limited_in_duration_and_concurrency() {
         TcpStream::connect(("127.0.0.1", port)).await.unwrap(),
     ];
     slow[0].write_all(&[0, 0]).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    // The only worker accepts the connections in order.
     assert_eq!(sqlstate(&running.say(Endpoint::Read, b"").await), Some("53300"));
     for stream in &mut slow {
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest).await;
         assert!(rest.is_empty());
     }
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(begun.elapsed() < Duration::from_millis(Config::default().startup_timeout_ms));
     running.eventually("all three are counted", |status| status.totals.refused == 3).await;
     assert_eq!(sqlstate(&running.say(Endpoint::Read, b"GET /").await), Some("08P01"));
     running.end().await;

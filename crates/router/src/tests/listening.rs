@@ -44,7 +44,7 @@ impl Listener {
 
     /// The next notification, as `channel payload`.
     async fn next(&mut self) -> String {
-        let next = tokio::time::timeout(Duration::from_secs(10), self.heard.recv()).await;
+        let next = tokio::time::timeout(PATIENCE, self.heard.recv()).await;
         let (_, channel, payload) = next.expect("it hears nothing").expect("it has ended");
         format!("{channel} {payload}")
     }
@@ -64,7 +64,7 @@ impl Listener {
 
     /// The error that its session ended with.
     async fn end(self) -> tokio_postgres::Error {
-        tokio::time::timeout(Duration::from_secs(20), self.ended).await.unwrap().unwrap().unwrap()
+        tokio::time::timeout(PATIENCE, self.ended).await.unwrap().unwrap().unwrap()
     }
 }
 
@@ -86,7 +86,7 @@ async fn shared_listeners(client: &Client) -> Vec<i32> {
 /// Waits until a server runs the sleeping query, which the router then also counts as in progress.
 async fn sleeps(client: &Client) {
     let sql = "select count(*) from pg_stat_activity where state = 'active' and query like 'select pg_sleep%'";
-    within("it sleeps", Duration::from_secs(20), async {
+    within("it sleeps", PATIENCE, async {
         while client.query_one(sql, &[]).await.unwrap().get::<_, i64>(0) == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -94,11 +94,14 @@ async fn sleeps(client: &Client) {
     .await;
 }
 
-/// Terminates the backend of the shared listener.
+/// Terminates the backend of the shared listener, and waits until it has exited.
 async fn kill_shared_listener(client: &Client) {
     let pids = shared_listeners(client).await;
     assert_eq!(pids.len(), 1);
-    client.batch_execute(&format!("select pg_terminate_backend({})", pids[0])).await.unwrap();
+    client
+        .batch_execute(&format!("select pg_terminate_backend({}, 30000)", pids[0]))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,20 +139,14 @@ async fn listeners_share_a_connection_and_receive_each_notification_once_in_orde
     }
     // All of them share one connection, in addition to the pool's two.
     assert_eq!(shared_listeners(&notifiers[0]).await.len(), 1);
-    let open: i64 = notifiers[0]
-        .query_one(
-            "select count(*) from pg_stat_activity where backend_type = 'client backend'",
-            &[],
-        )
-        .await
-        .unwrap()
-        .get(0);
-    assert!(open <= 4, "{open}");
+    // A pool that was full for long has also opened connections to check for lock waits, and closes them again.
+    let few = "count(*) <= 4 from pg_stat_activity where backend_type = 'client backend'";
+    wait_until(&notifiers[0], few).await;
     let counted = "synapsedb_router_listening 200";
     running.eventually("they are counted", |_| running.metrics().contains(counted)).await;
     // The connection closes when all subscribers have left.
     drop(listeners);
-    within("the listener is closed", Duration::from_secs(20), async {
+    within("the listener is closed", PATIENCE, async {
         while !shared_listeners(&notifiers[0]).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -268,6 +265,7 @@ async fn notifications_arrive_between_transactions_and_self_notifications_are_id
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_may_have_missed_notifications_get_an_error() {
     let server = Server::start();
+    let gate = Gate::close(&server).await;
     let config = Config { pool_size: 3, ..small() };
     let grace = Duration::from_millis(config.primary_change_grace_ms);
     let running = start(config, &[server.address()], Some(1));
@@ -284,16 +282,16 @@ async fn clients_that_may_have_missed_notifications_get_an_error() {
     let mut inside = listener(&running, Endpoint::Write).await;
     inside.run("listen a").await;
     inside.run("begin; select 1").await;
-    let sleeping = busy.client.batch_execute("select pg_sleep(2)");
     let killed = async {
-        sleeps(&notifier).await;
+        gate.reached().await;
         kill_shared_listener(&notifier).await;
-        Instant::now()
+        running.eventually("the loss is noticed", |_| deaf.ended.is_finished()).await;
+        tokio::time::sleep(2 * grace).await;
+        gate.open().await;
     };
-    let (slept, killed) = tokio::join!(sleeping, killed);
+    let (passed, ()) = tokio::join!(busy.client.batch_execute(Gate::PASS), killed);
     // A running request completes, however long it takes.
-    slept.unwrap();
-    assert!(killed.elapsed() > grace, "it has slept no longer than anything may");
+    passed.unwrap();
     notifier.batch_execute("notify a, 'meanwhile'").await.unwrap();
     inside.run("commit").await;
     assert_eq!(inside.next().await, "a meanwhile");
@@ -345,6 +343,8 @@ async fn after_listener_loss_a_running_query_is_ended_by_failover_or_kill() {
         let error = slept.unwrap_err();
         assert_eq!(code(&error), Some(&SqlState::ADMIN_SHUTDOWN), "{error:?}");
         running.end().await;
+        // The next round would mistake this statement for its own.
+        no_backend_sleeps(&servers[0]).await;
     }
 }
 

@@ -37,6 +37,9 @@ mod server_tls;
 mod split;
 mod tls_clients;
 
+/// The time limit for something that must happen. It is well below the `pg_sleep(60)` that tests interrupt.
+const PATIENCE: Duration = Duration::from_secs(30);
+
 /// A router on node 1 whose environment the test controls.
 struct TestRouter {
     handle: Handle,
@@ -52,13 +55,18 @@ struct TestRouter {
     task: tokio::task::JoinHandle<Result<()>>,
 }
 
-/// Short timeouts, any port.
+/// A table lock, on which [`Gate::PASS`] waits for as long as the test needs a running statement.
+struct Gate(Client);
+
+/// Short waits for a node, any port, and one worker, so that all clients share the same pools on any machine.
 fn config() -> Config {
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
     Config {
         read_listen: any,
         write_listen: any,
         split_listen: Some(any),
+        workers: 1,
+        connect_timeout_ms: PATIENCE.as_millis() as u64,
         read_wait_ms: 200,
         write_wait_ms: 1_000,
         failed_login_delay_ms: 50,
@@ -192,8 +200,14 @@ impl TestRouter {
         text
     }
 
+    /// Updates the clients and pools in the status and the metrics, which the workers publish only once a second.
+    async fn refresh(&self) {
+        self.handle.overview.workers.look().await;
+    }
+
     async fn eventually(&self, what: &str, holds: impl Fn(&api::Status) -> bool) {
-        for _ in 0..500 {
+        let begun = Instant::now();
+        while begun.elapsed() < PATIENCE {
             if holds(&self.handle.status()) {
                 return;
             }
@@ -206,6 +220,62 @@ impl TestRouter {
         self.stop.cancel();
         self.task.await.unwrap().unwrap();
     }
+}
+
+impl Gate {
+    const PASS: &str = "select from gate";
+
+    async fn close(server: &Server) -> Self {
+        let client = connect_directly(server).await;
+        client.batch_execute("create table gate ()").await.unwrap();
+        client.batch_execute("begin; lock table gate").await.unwrap();
+        Self(client)
+    }
+
+    /// Waits until a statement is blocked.
+    async fn reached(&self) {
+        let waits =
+            "exists (select from pg_locks where relation = 'gate'::regclass and not granted)";
+        wait_until(&self.0, waits).await;
+    }
+
+    async fn open(self) {
+        self.0.batch_execute("commit").await.unwrap();
+    }
+}
+
+/// A session that bypasses the router.
+async fn connect_directly(server: &Server) -> Client {
+    let mut config = tokio_postgres::Config::new();
+    config.host("127.0.0.1").port(server.port).user(USER).password(PASSWORD).dbname("postgres");
+    let (client, connection) = config.connect(NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+/// Waits until an SQL condition is true.
+async fn wait_until(client: &Client, condition: &str) {
+    let sql = format!("select {condition}");
+    within(condition, PATIENCE, async {
+        while !client.query_one(&sql, &[]).await.unwrap().get::<_, bool>(0) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
+/// Waits until a backend of the server runs `pg_sleep`, and returns its process ID.
+async fn sleeping_backend(server: &Server) -> i32 {
+    let client = connect_directly(server).await;
+    let sql = "select pid from pg_stat_activity where wait_event = 'PgSleep'";
+    wait_until(&client, &format!("exists ({sql})")).await;
+    client.query_one(sql, &[]).await.unwrap().get(0)
+}
+
+/// Waits until no backend of the server runs `pg_sleep`.
+async fn no_backend_sleeps(server: &Server) {
+    let none = "not exists (select from pg_stat_activity where wait_event = 'PgSleep')";
+    wait_until(&connect_directly(server).await, none).await;
 }
 
 /// The port of the server that a session has reached.

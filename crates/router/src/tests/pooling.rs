@@ -170,7 +170,7 @@ async fn session_pooling_supports_session_state_and_cancellation() {
     assert_eq!(value(&client, "select count(*) from mine").await, "1");
     let cancel = client.cancel_token();
     let cancelling = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        sleeping_backend(&server).await;
         cancel.cancel_query(NoTls).await.unwrap();
     };
     let (slept, ()) = tokio::join!(client.batch_execute("select pg_sleep(60)"), cancelling);

@@ -43,7 +43,9 @@ fn idle(status: &api::Status, database: &str) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_limits_count_clients_across_all_workers() {
     let server = Server::start();
-    let running = start(Config { workers: 2, ..config() }, &[server.address()], Some(1));
+    // The server counts a closed connection until its backend has exited, and the router retries meanwhile.
+    let config = Config { workers: 2, write_wait_ms: PATIENCE.as_millis() as u64, ..config() };
+    let running = start(config, &[server.address()], Some(1));
     let admin = running.connect(Endpoint::Write).await;
     admin.batch_execute(&role("few", "connection limit 3")).await.unwrap();
     admin.batch_execute(&role("free", "")).await.unwrap();
@@ -106,21 +108,15 @@ async fn a_pool_opens_and_maintains_its_minimum_number_of_connections() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(idle(&running.handle.status(), "warm"), 3);
     // A terminated connection is replaced.
-    let ended = "select count(pg_terminate_backend(pid, 5000)) from pg_stat_activity where datname = 'warm'";
+    let ended = "select count(pg_terminate_backend(pid, 30000)) from pg_stat_activity where datname = 'warm'";
     admin.batch_execute(ended).await.unwrap();
-    let opened_anew = "select count(*) from pg_stat_activity where datname = 'warm'";
-    let mut open = 0;
-    for _ in 0..100 {
-        open = admin.query_one(opened_anew, &[]).await.unwrap().get::<_, i64>(0);
-        if open == 3 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    assert_eq!(open, 3);
+    wait_until(&admin, "count(*) = 3 from pg_stat_activity where datname = 'warm'").await;
+    running.refresh().await;
+    running.eventually("they have logged in", |status| idle(status, "warm") == 3).await;
     // They do not block dropping the database through the router, and are not reopened.
     admin.batch_execute("drop database warm").await.unwrap();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
+    running.refresh().await;
     let status = running.handle.status();
     assert_eq!((idle(&status, "warm"), status.totals.connect_failures), (0, 0));
     running.end().await;
@@ -134,16 +130,8 @@ async fn idle_server_connections_are_closed() {
     let client = running.connect(Endpoint::Write).await;
     let unused = backend_pid(&client).await;
     let observer = connect_as(&running, USER, "template1").await;
-    let is_open = format!("select count(*) from pg_stat_activity where pid = {unused}");
-    let mut open = 1;
-    for _ in 0..200 {
-        open = observer.query_one(&is_open, &[]).await.unwrap().get::<_, i64>(0);
-        if open == 0 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    assert_eq!(open, 0);
+    wait_until(&observer, &format!("count(*) = 0 from pg_stat_activity where pid = {unused}"))
+        .await;
     client.batch_execute("select 1").await.unwrap();
     running.end().await;
 }

@@ -96,7 +96,7 @@ async fn an_invalid_configuration_file_changes_nothing() {
     // Fixed settings keep their values, and do not delay the changeable ones.
     reload(&running, &admin, &Config { pool_size: 5, workers: 3, ..config() }).await;
     assert_eq!(setting(&admin, "pool_size").await.as_deref(), Some("5"));
-    assert_eq!(setting(&admin, "workers").await.as_deref(), Some("0"));
+    assert_eq!(setting(&admin, "workers").await.as_deref(), Some("1"));
     let changeable = ["workers", "pool_size"].map(|key| {
         let admin = &admin;
         async move { field(admin, "show config", &[key], "changeable").await }

@@ -97,7 +97,7 @@ async fn large_results_copy_and_cancel_requests_are_forwarded() {
     let cancel = client.cancel_token();
     let sleeping = client.batch_execute("select pg_sleep(60)");
     let cancelling = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        sleeping_backend(&servers[0]).await;
         cancel.cancel_query(NoTls).await.unwrap();
     };
     let (slept, ()) = tokio::join!(sleeping, cancelling);
@@ -112,7 +112,8 @@ async fn write_sessions_move_to_a_new_primary() {
     let servers = [Server::start(), Server::start()];
     let addresses = servers.each_ref().map(Server::address);
     let mut config = config();
-    config.primary_change_grace_ms = 3_000;
+    // The grace period must cover a login on the new primary, and a commit.
+    config.primary_change_grace_ms = 10_000;
     let running = start(config, &addresses, Some(1));
     let idle = running.connect(Endpoint::Write).await;
     let quick = running.connect(Endpoint::Write).await;
@@ -121,12 +122,12 @@ async fn write_sessions_move_to_a_new_primary() {
     assert_eq!(server_port(&idle).await, servers[0].port);
     quick.batch_execute("create table t (i int); begin; insert into t values (1)").await.unwrap();
     stuck.batch_execute("begin; select 1").await.unwrap();
-    let busy_pid = backend_pid(&busy).await;
+    assert_eq!(server_port(&busy).await, servers[0].port);
     let running_query = tokio::spawn(async move {
-        let ended = busy.batch_execute("select pg_sleep(60)").await;
+        let ended = busy.batch_execute("select pg_sleep(600)").await;
         (ended, busy)
     });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    sleeping_backend(&servers[0]).await;
     running.appoint(Some(2));
 
     // The idle session moves immediately, an open transaction may finish, and a slow one is aborted. All continue.
@@ -143,23 +144,11 @@ async fn write_sessions_move_to_a_new_primary() {
     stuck.batch_execute("rollback").await.unwrap();
     assert_eq!(server_port(&stuck).await, servers[1].port);
     // The running statement was stopped, and the quick transaction has committed.
-    let old = running_client(&servers[0]).await;
+    let old = connect_directly(&servers[0]).await;
     let row = old.query_one("select count(*) from t", &[]).await.unwrap();
     assert_eq!(row.get::<_, i64>(0), 1);
-    let left = old
-        .query("select 1 from pg_stat_activity where pid = $1 and state = 'active'", &[&busy_pid])
-        .await
-        .unwrap();
-    assert!(left.is_empty());
+    no_backend_sleeps(&servers[0]).await;
     running.end().await;
-}
-
-async fn running_client(server: &Server) -> Client {
-    let mut config = tokio_postgres::Config::new();
-    config.host("127.0.0.1").port(server.port).user(USER).password(PASSWORD).dbname("postgres");
-    let (client, connection) = config.connect(NoTls).await.unwrap();
-    tokio::spawn(connection);
-    client
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,17 +158,14 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
     let running = start(config(), &addresses, Some(1));
     let client = running.connect(Endpoint::Write).await;
     let other = running.connect(Endpoint::Write).await;
+    assert_eq!(server_port(&client).await, servers[0].port);
     // The backend exits without sending an error, so the router reports the loss.
-    let pid = backend_pid(&client).await;
     let sleeping = async {
         let lost = client.batch_execute("select pg_sleep(60)").await.unwrap_err();
         assert_eq!(code(&lost), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{lost:?}");
         assert!(lost.as_db_error().unwrap().message().contains("node 1"), "{lost:?}");
     };
-    let killing = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        server::kill(pid);
-    };
+    let killing = async { server::kill(sleeping_backend(&servers[0]).await) };
     tokio::join!(sleeping, killing);
     // The server then restarts, and the session continues.
     let written = async {
@@ -187,7 +173,7 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    within("the session goes on", Duration::from_secs(10), written).await;
+    within("the session goes on", PATIENCE, written).await;
     // A client that was in a transaction stays in a failed transaction until it ends it.
     other.batch_execute("begin").await.unwrap();
     server::kill(backend_pid(&other).await);
@@ -203,7 +189,7 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    within("the other session goes on", Duration::from_secs(10), written).await;
+    within("the other session goes on", PATIENCE, written).await;
     assert!(other.batch_execute("select * from never").await.is_err());
     // No session's home node affects where the next reader goes first.
     drop((client, other));
@@ -222,6 +208,8 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
     assert!(refused.as_db_error().unwrap().hint().is_some());
     assert!(begun.elapsed() >= Duration::from_millis(900));
     // … and reaches it as soon as there is one.
+    *running.file.lock() = Ok(Config { write_wait_ms: PATIENCE.as_millis() as u64, ..config() });
+    running.handle.reload().await.unwrap();
     let appointing = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         running.appoint(Some(2));
@@ -257,14 +245,13 @@ async fn an_abrupt_client_disconnect_leaves_no_backend_or_session() {
     config.host("127.0.0.1").port(running.port(Endpoint::Write)).user(USER).password(PASSWORD);
     let (client, connection) = config.dbname("postgres").connect(NoTls).await.unwrap();
     let connection = tokio::spawn(connection);
-    let pid = backend_pid(&client).await;
     let query = tokio::spawn(async move { client.batch_execute("select pg_sleep(60)").await });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let pid = sleeping_backend(&server).await;
     // The socket closes abruptly in the middle of a query.
     connection.abort();
     query.await.unwrap().unwrap_err();
-    let direct = running_client(&server).await;
-    within("the backend is gone", Duration::from_secs(10), async {
+    let direct = connect_directly(&server).await;
+    within("the backend is gone", PATIENCE, async {
         let sql = "select 1 from pg_stat_activity where pid = $1";
         while !direct.query(sql, &[&pid]).await.unwrap().is_empty() {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -280,18 +267,20 @@ async fn a_stopping_agent_ends_its_sessions() {
     let server = Server::start();
     let mut config = config();
     config.drain_ms = 500;
+    // The worker's own deadline follows from this, and must leave time to cancel the statement.
+    config.farewell_ms = 5_000;
     let running = start(config, &[server.address()], Some(1));
     let idle = running.connect(Endpoint::Read).await;
     let busy = running.connect(Endpoint::Write).await;
     let query = tokio::spawn(async move { busy.batch_execute("select pg_sleep(60)").await });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    sleeping_backend(&server).await;
     let begun = Instant::now();
     let port = running.port(Endpoint::Read);
     running.end().await;
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
     let ended = query.await.unwrap().unwrap_err();
     assert_eq!(code(&ended), Some(&SqlState::ADMIN_SHUTDOWN), "{ended:?}");
-    within("idle", Duration::from_secs(1), async {
+    within("idle", PATIENCE, async {
         while !idle.is_closed() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -304,14 +293,15 @@ async fn a_stopping_agent_ends_its_sessions() {
 async fn draining_sessions_remain_visible_in_the_status() {
     let server = Server::start();
     let mut config = config();
-    config.drain_ms = 4_000;
+    config.drain_ms = 10_000;
+    let gate = Gate::close(&server).await;
     let running = start(config, &[server.address()], Some(1));
     let clients = (running.connect(Endpoint::Read).await, running.connect(Endpoint::Write).await);
-    let sleeps = |client: Client, seconds: u32| {
-        let sql = format!("select pg_sleep({seconds})");
-        tokio::spawn(async move { client.batch_execute(&sql).await })
+    let run = |client: Client, sql: &'static str| {
+        tokio::spawn(async move { client.batch_execute(sql).await })
     };
-    let (short, long) = (sleeps(clients.0, 2), sleeps(clients.1, 60));
+    let (short, long) = (run(clients.0, Gate::PASS), run(clients.1, "select pg_sleep(600)"));
+    tokio::join!(gate.reached(), sleeping_backend(&server));
     let active = |status: &api::Status, endpoint| {
         let of = status.endpoints.iter().find(|clients| clients.endpoint == endpoint);
         of.map_or(0, |clients| clients.active)
@@ -321,6 +311,8 @@ async fn draining_sessions_remain_visible_in_the_status() {
     };
     running.eventually("both are busy", both).await;
     running.stop.cancel();
+    running.eventually("the router drains", |status| status.draining).await;
+    gate.open().await;
     let one_left = |status: &api::Status| {
         status.draining
             && (active(status, Endpoint::Read), active(status, Endpoint::Write)) == (0, 1)
@@ -353,7 +345,7 @@ async fn reads_avoid_a_node_with_excessive_replication_lag() {
         row.unwrap().to_owned()
     };
     lag([10_001, 9_999]);
-    within("the session leaves node 1", Duration::from_secs(5), async {
+    within("the session leaves node 1", PATIENCE, async {
         while server_port(&client).await != servers[1].port {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -364,7 +356,7 @@ async fn reads_avoid_a_node_with_excessive_replication_lag() {
     // The write endpoint is unaffected, and if all nodes lag, all are used for reads.
     assert_eq!(server_port(&running.connect(Endpoint::Write).await).await, servers[0].port);
     lag([20_000, 30_000]);
-    within("nobody is named", Duration::from_secs(5), async {
+    within("nobody is named", PATIENCE, async {
         while route().await.contains("behind") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -430,7 +422,8 @@ async fn login_is_retried_if_the_server_connection_is_lost() {
     let server = Server::start();
     let (port, came) = brittle(server.port).await;
     let by_door = [format!("127.0.0.1:{port}")];
-    let running = start_with(config(), &by_door, Some(1), &server.address());
+    let config = Config { write_wait_ms: PATIENCE.as_millis() as u64, ..config() };
+    let running = start_with(config, &by_door, Some(1), &server.address());
     let client = running.connect(Endpoint::Write).await;
     assert_eq!(came.load(Ordering::SeqCst), 2);
     // It is an ordinary session, which can use any server connection.

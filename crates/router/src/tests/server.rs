@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -60,13 +60,11 @@ impl Server {
             .status()
             .unwrap();
         assert!(made.success());
-        let port = free_port();
         if let Some(pair) = pair {
             write_pair(&data, pair);
         }
-        let process = run(&data, directory.path(), port, pair.is_some());
+        let (process, port) = launch(&data, directory.path(), pair.is_some());
         let server = Self { port, process, _directory: directory };
-        server.wait_ready();
         // The same on all servers, because a login on one must be valid on the others.
         let verifier = synapsedb_pg::scram::verifier(PASSWORD, [7; 16], 4096);
         let sql = format!("alter role {USER} password '{verifier}'");
@@ -77,17 +75,6 @@ impl Server {
 
     pub(super) fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
-    }
-
-    fn wait_ready(&self) {
-        for _ in 0..300 {
-            let asked = psql(self.port, "template1", "select 1");
-            if asked.status.success() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        panic!("the server on port {} does not become ready", self.port);
     }
 
     /// Ends the server as `pg_ctl stop -m immediate` does.
@@ -138,10 +125,6 @@ pub(super) fn base_backup(conninfo: &str, directory: &Path) -> String {
     named.unwrap().trim().to_owned()
 }
 
-fn psql(port: u16, database: &str, sql: &str) -> std::process::Output {
-    psql_with(port, &format!("dbname={database} password='{PASSWORD}'"), sql)
-}
-
 /// Writes the files as the server requires: only their owner can read the key.
 fn write_pair(data: &Path, pair: &Pair) {
     for (name, text) in [("server.crt", &pair.certificate), ("server.key", &pair.key)] {
@@ -152,6 +135,25 @@ fn write_pair(data: &Path, pair: &Pair) {
             assert!(Command::new("chown").arg("postgres").arg(&file).status().unwrap().success());
         }
     }
+}
+
+/// Starts a server and waits until it is ready. Another test can take a free port first, so several are tried.
+fn launch(data: &Path, sockets: &Path, encrypted: bool) -> (Child, u16) {
+    for _ in 0..5 {
+        let port = free_port();
+        let (mut process, begun) = (run(data, sockets, port, encrypted), Instant::now());
+        while process.try_wait().unwrap().is_none() {
+            let status = std::fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+            if status.lines().nth(7).is_some_and(|line| line.starts_with("ready")) {
+                return (process, port);
+            }
+            if begun.elapsed() > Duration::from_secs(120) {
+                let _ = process.kill();
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    panic!("the server in {} does not become ready", data.display());
 }
 
 fn run(data: &Path, sockets: &Path, port: u16, encrypted: bool) -> Child {
@@ -192,13 +194,13 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-pub(super) fn free_port() -> u16 {
+fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// Ends one session as an administrator does.
 pub(super) async fn kill_softly(server: &Server, pid: i32) {
-    let sql = format!("select pg_terminate_backend({pid}, 5000)");
+    let sql = format!("select pg_terminate_backend({pid}, 30000)");
     let port = server.port;
     let done = tokio::task::spawn_blocking(move || {
         psql_with(port, &format!("dbname=postgres password='{PASSWORD}'"), &sql)

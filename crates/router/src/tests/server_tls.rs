@@ -109,7 +109,7 @@ async fn server_connections_are_encrypted_if_the_server_offers_tls() {
     assert!(is_encrypted(&client).await);
     let cancel = client.cancel_token();
     let cancelling = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        sleeping_backend(&server).await;
         cancel.cancel_query(NoTls).await.unwrap();
     };
     let (slept, ()) = tokio::join!(client.batch_execute("select pg_sleep(60)"), cancelling);

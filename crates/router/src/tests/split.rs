@@ -30,7 +30,7 @@ pub(super) async fn pair(config: Config) -> ([Server; 2], TestRouter) {
     lagging.unwrap().lag_ms = 20_000;
     running.view.send_replace(Arc::new(view));
     let client = running.connect(Endpoint::Split).await;
-    within("the lag is seen", Duration::from_secs(5), async {
+    within("the lag is seen", PATIENCE, async {
         while !value(&client, "show synapsedb.last_route").await.contains("node 2 is 20000 ms") {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -390,7 +390,8 @@ async fn reads_continue_without_a_primary() {
     let client = running.connect(Endpoint::Split).await;
     assert_eq!(server_port(&client).await, servers[0].port);
     running.appoint(None);
-    within("reads go on", Duration::from_secs(5), async {
+    // Reads that each waited for a primary would take 20 times `write_wait_ms`.
+    within("reads go on", Duration::from_millis(19 * config().write_wait_ms), async {
         for _ in 0..20 {
             assert_eq!(server_port(&client).await, servers[0].port);
         }
@@ -402,6 +403,7 @@ async fn reads_continue_without_a_primary() {
     running.appoint(Some(2));
     client.batch_execute("insert into t values (1)").await.unwrap();
     // The rows of statistics and metrics.
+    running.refresh().await;
     let text = running.metrics();
     for line in [
         "synapsedb_router_clients{endpoint=\"split\",state=\"idle\"}",

@@ -29,7 +29,7 @@ async fn begin_at_once(running: &TestRouter, protocols: &[&[u8]]) -> std::io::Re
     stream.write_all(&packet[..]).await?;
     stream.flush().await?;
     let mut answer = vec![0; 64];
-    let read = tokio::time::timeout(Duration::from_secs(5), stream.read(&mut answer)).await;
+    let read = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await;
     answer.truncate(read.expect("an answer or an end")?);
     Ok(answer)
 }
@@ -94,7 +94,7 @@ async fn hold_back_and_send(events: Rc<EventLoop>) {
         flushed.unwrap();
         read.unwrap();
     };
-    within("all arrives", Duration::from_secs(10), both).await;
+    within("all arrives", PATIENCE, both).await;
     assert!(!socket.holds_back());
 }
 
@@ -197,7 +197,8 @@ async fn certificate_shown(running: &TestRouter) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn reloaded_certificates_are_used_for_new_connections() {
     let server = Server::start();
-    let config = Config { tls_reload_interval_ms: 20, ..config() };
+    // One client sends its startup packet only at the end of the test.
+    let config = Config { tls_reload_interval_ms: 20, startup_timeout_ms: 600_000, ..config() };
     let running = start(config, &[server.address()], Some(1));
     let count =
         |name: &str, value: u32| format!("synapsedb_router_certificate_{name}_total {value}");

@@ -20,14 +20,18 @@ fn pair(events: &Rc<EventLoop>) -> (Unix, UnixStream) {
     (Unix::new(events, mio::net::UnixStream::from_std(own)).unwrap(), peer)
 }
 
-/// Lets the thread wait for its sockets until another thread has slept for this long.
-async fn rest(ms: u64) {
-    let (done, rested) = oneshot::channel();
-    thread::spawn(move || {
-        thread::sleep(Duration::from_millis(ms));
-        let _ = done.send(());
-    });
-    rested.await.unwrap();
+/// Lets the thread wait for its sockets until another thread has slept for this long. The wait ends by a socket event,
+/// so the loop has then seen all earlier events, however late this thread runs.
+async fn rest(events: &Rc<EventLoop>, ms: u64) {
+    let (mut own, mut peer) = pair(events);
+    let mut byte = [0];
+    let sleep = async {
+        thread::spawn(move || {
+            thread::sleep(Duration::from_millis(ms));
+            let _ = peer.write_all(b"x");
+        });
+    };
+    tokio::join!(own.read_exact(&mut byte), sleep).0.unwrap();
 }
 
 #[test]
@@ -45,12 +49,12 @@ fn a_reader_is_woken_once_by_incoming_data_and_not_by_writability() {
             });
             told.set(answer.await.unwrap());
         });
-        rest(50).await;
+        rest(&events, 50).await;
         peer.read_exact(&mut [0; 8]).unwrap();
-        rest(50).await;
+        rest(&events, 50).await;
         assert_eq!(looks.get(), 1);
         peer.write_all(b"answer").unwrap();
-        rest(50).await;
+        rest(&events, 50).await;
         assert_eq!((looks.get(), got.get()), (2, 6));
     })
     .unwrap();
@@ -83,14 +87,14 @@ fn a_blocked_writer_is_woken_when_the_socket_becomes_writable() {
 fn an_idle_socket_reports_incoming_data_and_eof() {
     run(async |events| {
         let (own, mut peer) = pair(&events);
-        rest(20).await;
+        rest(&events, 20).await;
         assert!(!own.has_news());
         peer.write_all(b"x").unwrap();
-        rest(20).await;
+        rest(&events, 20).await;
         assert!(own.has_news());
         assert!(!own.has_news());
         drop(peer);
-        rest(20).await;
+        rest(&events, 20).await;
         assert!(own.has_news() && own.has_news());
     })
     .unwrap();
@@ -102,7 +106,7 @@ fn eof_after_the_last_bytes_is_detected() {
         let (mut own, mut peer) = pair(&events);
         peer.write_all(b"the last").unwrap();
         drop(peer);
-        rest(20).await;
+        rest(&events, 20).await;
         let mut scratch = [0; 64];
         assert_eq!(own.read(&mut scratch).await.unwrap(), 8);
         assert_eq!(own.read(&mut scratch).await.unwrap(), 0);
@@ -135,10 +139,11 @@ fn a_busy_reader_does_not_starve_other_tasks() {
 fn a_panicking_task_releases_its_resources_and_does_not_affect_other_tasks() {
     let held = Rc::new(());
     let output = run(async |events| {
-        let own = Rc::clone(&held);
+        let (own, shared) = (Rc::clone(&held), Rc::clone(&events));
+        let (alive, ended) = oneshot::channel::<()>();
         events.spawn(async move {
-            let _own = own;
-            rest(1).await;
+            let _own = (own, alive);
+            rest(&shared, 1).await;
             panic!("as the test wants it");
         });
         let kept = Rc::clone(&held);
@@ -146,7 +151,7 @@ fn a_panicking_task_releases_its_resources_and_does_not_affect_other_tasks() {
             let _kept = kept;
             pending().await
         });
-        rest(50).await;
+        ended.await.unwrap_err();
         Rc::strong_count(&held)
     });
     assert_eq!(output.unwrap(), 2);
