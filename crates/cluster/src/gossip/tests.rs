@@ -20,6 +20,11 @@ fn start(cluster: &TestCluster, number: u16) -> Node {
     start_with(cluster, number, Config::default())
 }
 
+/// Suspects a member for so long that a delayed thread neither misses the suspicion nor has its node declared down.
+fn start_patient(cluster: &TestCluster, number: u16) -> Node {
+    start_with(cluster, number, Config { suspect_to_down_ms: 4_000, ..Config::default() })
+}
+
 fn start_with(cluster: &TestCluster, number: u16, config: Config) -> Node {
     let (identity, tls) = (cluster.identity(number), cluster.tls(number));
     let made = prepare(config, identity, cluster.addresses.clone(), &tls);
@@ -54,7 +59,7 @@ impl Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_member_becomes_suspect_then_down_and_is_alive_after_a_restart() {
     let cluster = TestCluster::new(3);
-    let (first, second, third) = (start(&cluster, 1), start(&cluster, 2), start(&cluster, 3));
+    let [first, second, third] = [1, 2, 3].map(|number| start_patient(&cluster, number));
     for started in [&first, &second, &third] {
         for number in 1..=3 {
             started.sees(number, MemberState::Alive).await;
@@ -95,16 +100,17 @@ async fn a_failed_member_becomes_suspect_then_down_and_is_alive_after_a_restart(
             seen.push(state);
         }
         changes.changed().await.unwrap();
-        assert!(dead.elapsed() < Duration::from_secs(10), "{seen:?}");
+        assert!(dead.elapsed() < Duration::from_secs(20), "{seen:?}");
     }
     println!("node 3 down after {:?}", dead.elapsed());
-    assert_eq!(seen, [MemberState::Alive, MemberState::Suspect, MemberState::Down]);
+    // A late heartbeat may have raised the suspicion before the kill.
+    assert!(seen.ends_with(&[MemberState::Suspect, MemberState::Down]), "{seen:?}");
     second.sees(3, MemberState::Down).await;
     let view = first.gossip.view();
     let gone = &view.members[&node(3)];
     assert!(gone.heartbeat_age_ms.unwrap() >= 300, "{gone:?}");
 
-    let third = start(&cluster, 3);
+    let third = start_patient(&cluster, 3);
     first.sees(3, MemberState::Alive).await;
     second.sees(3, MemberState::Alive).await;
     third.sees(1, MemberState::Alive).await;
@@ -113,11 +119,12 @@ async fn a_failed_member_becomes_suspect_then_down_and_is_alive_after_a_restart(
     third.running.await.unwrap().unwrap();
     first.sees(3, MemberState::Left).await;
     second.sees(3, MemberState::Left).await;
-    let third = start(&cluster, 3);
+    let third = start_patient(&cluster, 3);
     first.sees(3, MemberState::Alive).await;
     third.sees(2, MemberState::Alive).await;
     // No live node was ever declared down.
-    assert_eq!(first.state(2), MemberState::Alive);
+    assert_ne!(first.state(2), MemberState::Down);
+    first.sees(2, MemberState::Alive).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tempfile::TempDir;
 use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::Barrier;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -29,16 +30,17 @@ pub(crate) struct TestCluster {
     pub(crate) cluster_id: Uuid,
     pub(crate) addresses: Vec<PeerAddress>,
     pub(crate) identities: Vec<Identity>,
+    _ports: Vec<ReservedPort>,
 }
 
 impl TestCluster {
     pub(crate) fn new(nodes: u16) -> Self {
         let (root, cluster_id) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
         authority::create_ca(&root.path().join("ca"), "test", cluster_id).unwrap();
-        let reserved: Vec<_> = (1..=nodes).map(|_| free_port()).collect();
+        let reserved: Vec<_> = (1..=nodes).map(|_| ReservedPort::take()).collect();
         let addresses = (1..=nodes)
             .zip(&reserved)
-            .map(|(number, (port, ..))| PeerAddress {
+            .map(|(number, ReservedPort { port, .. })| PeerAddress {
                 node: node(number),
                 address: format!("127.0.0.1:{port}"),
             })
@@ -52,7 +54,7 @@ impl TestCluster {
                 restored: None,
             })
             .collect();
-        let cluster = Self { root, cluster_id, addresses, identities };
+        let cluster = Self { root, cluster_id, addresses, identities, _ports: reserved };
         for number in 1..=nodes {
             let (ca, out) = (cluster.directory("ca"), cluster.directory(&format!("tls-{number}")));
             authority::issue(&ca, &out, cluster_id, node(number), &[], 30).unwrap();
@@ -94,13 +96,25 @@ impl TestCluster {
     }
 }
 
-/// A port that is free for TCP and UDP, with the sockets that hold it.
-fn free_port() -> (u16, TcpListener, std::net::UdpSocket) {
-    loop {
-        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = tcp.local_addr().unwrap().port();
-        if let Ok(udp) = std::net::UdpSocket::bind(("127.0.0.1", port)) {
-            return (port, tcp, udp);
+/// A port for TCP and UDP that no other test takes, even while nothing is bound to it.
+pub(crate) struct ReservedPort {
+    pub(crate) port: u16,
+    /// The next higher port, which serves as a lock between processes.
+    _lock: TcpListener,
+}
+
+impl ReservedPort {
+    /// Takes an even port below the ephemeral ports and those of the integration tests.
+    pub(crate) fn take() -> Self {
+        loop {
+            let half: u16 = rand::random_range(5_000..10_000);
+            let port = 2 * half;
+            if let Ok(lock) = TcpListener::bind(("127.0.0.1", port + 1))
+                && TcpListener::bind(("127.0.0.1", port)).is_ok()
+                && std::net::UdpSocket::bind(("127.0.0.1", port)).is_ok()
+            {
+                return Self { port, _lock: lock };
+            }
         }
     }
 }
@@ -344,6 +358,21 @@ fn serve_echo(peers: &Handle) {
     });
 }
 
+/// Serves `held`, which waits twice for the returned barrier: to report the call, and before it responds.
+fn serve_held(peers: &Handle) -> Arc<Barrier> {
+    let steps = Arc::new(Barrier::new(2));
+    let shared = Arc::clone(&steps);
+    peers.serve("held", move |_, body| {
+        let steps = Arc::clone(&shared);
+        Box::pin(async move {
+            steps.wait().await;
+            steps.wait().await;
+            Ok(body)
+        })
+    });
+    steps
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_runtime_connection_closes_with_the_main_connection() {
     let cluster = TestCluster::new(2);
@@ -394,14 +423,19 @@ async fn three_nodes_call_each_other() {
     assert!(matches!(long, CallError::TooLong { .. }));
 
     // A slow call blocks no other call: a thousand calls finish meanwhile on the same connection.
-    let begin = Instant::now();
-    let slow = call(b"slow");
-    let others = futures_util::future::join_all((0..1000).map(|_| call(b"quick")));
-    let others = async { (others.await, begin.elapsed()) };
-    let (slow, (others, took)) = tokio::join!(slow, others);
-    assert_eq!(slow.unwrap(), "slow");
-    assert!(others.iter().all(Result::is_ok));
-    assert!(took < Duration::from_millis(3900), "{took:?}");
+    let steps = serve_held(&nodes[1].peers);
+    let patient = |service: &'static str| {
+        peers.call_within(node(2), service, Bytes::from_static(b"hi"), Duration::from_secs(60))
+    };
+    let others = async {
+        steps.wait().await;
+        let others = futures_util::future::join_all((0..1000).map(|_| patient("echo"))).await;
+        assert!(others.iter().all(Result::is_ok));
+        steps.wait().await;
+        Ok::<(), CallError>(())
+    };
+    let (held, ()) = tokio::try_join!(patient("held"), others).unwrap();
+    assert_eq!(held, "hi");
     let accepted = "synapsedb_peers_accepted_connections";
     assert_eq!(counted(&nodes[1].registry, accepted), 2, "one connection per caller");
     for started in nodes {
@@ -412,7 +446,9 @@ async fn three_nodes_call_each_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_time_out_or_fail_without_the_peer_and_succeed_after_its_restart() {
     let cluster = TestCluster::new(2);
-    let (first, second) = (cluster.start(1), cluster.start(2));
+    // A call that waited for this timeout would fail with `Timeout` instead of `Unreachable`.
+    let config = Config { connect_timeout_ms: 60_000, ..cluster.peers_config(1) };
+    let (first, second) = (cluster.start_with(1, config), cluster.start(2));
     serve_echo(&second.peers);
     let call = || first.peers.call(node(2), "echo", Bytes::from_static(b"hi"));
     call().await.unwrap();
@@ -432,9 +468,7 @@ async fn calls_time_out_or_fail_without_the_peer_and_succeed_after_its_restart()
         second.stop().await;
     });
     assert!(matches!(waiting.unwrap_err(), CallError::Disconnected { .. }));
-    let begin = Instant::now();
     assert!(matches!(call().await.unwrap_err(), CallError::Unreachable { .. }));
-    assert!(begin.elapsed() < Duration::from_millis(500), "{:?}", begin.elapsed());
 
     let second = cluster.start(2);
     serve_echo(&second.peers);

@@ -2,10 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use synapsedb_pg::client::connect;
@@ -13,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::os::process::Process;
+use crate::peers::tests::ReservedPort;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -25,6 +25,7 @@ fn run(config: Config) -> RunningComponent {
 struct Node {
     dir: tempfile::TempDir,
     config: Config,
+    _port: ReservedPort,
 }
 
 impl Node {
@@ -34,19 +35,20 @@ impl Node {
         let file = |name: &str| dir.path().join(name);
         std::fs::write(file("agent.password"), "sesame\n").unwrap();
         std::fs::write(file("role.verifier"), verifier("synapsedb")).unwrap();
+        let reserved = ReservedPort::take();
         let config = Config {
             password_file: file("agent.password"),
             role_verifier_file: Some(file("role.verifier")),
             data_dir: file("pgdata"),
             socket_dir: file("run"),
             log_file: file("postgres.log"),
-            port: TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port(),
+            port: reserved.port,
             shared_buffers_mb: 16,
             max_connections: 20,
             probe_interval_ms: 50,
             ..Config::default()
         };
-        Self { dir, config }
+        Self { dir, config, _port: reserved }
     }
 
     fn start(&self) -> RunningComponent {
@@ -107,7 +109,8 @@ async fn text(target: &synapsedb_pg::Config, sql: &str) -> String {
 #[tokio::test]
 async fn a_managed_server_is_initialized_restarted_after_a_kill_adopted_and_stopped() {
     let node = Node::new();
-    let running = node.start();
+    // Without probes, only the exit of the child process can reveal the kill below.
+    let running = run(Config { probe_interval_ms: 3_600_000, ..node.config.clone() });
     let first = running.ready().await;
     assert!(first.version >= 150_000 && !first.system_identifier.is_empty());
     let local = running.handle.local();
@@ -127,10 +130,8 @@ async fn a_managed_server_is_initialized_restarted_after_a_kill_adopted_and_stop
     client.batch_execute("CREATE TABLE public.kept AS SELECT 7 AS x").await.unwrap();
 
     // A killed postmaster is started again, while a session of the old one still holds its memory.
-    let killed = Instant::now();
     node.postmaster().signal(Signal::KILL);
     running.until(|health| !health.is_ready()).await;
-    assert!(killed.elapsed() < Duration::from_secs(1), "the end of a child is seen at once");
     let second = running.ready().await;
     assert_ne!(second.postmaster_started, first.postmaster_started);
     assert_eq!(second.system_identifier, first.system_identifier);

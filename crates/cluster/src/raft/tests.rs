@@ -103,7 +103,7 @@ async fn three_nodes_reach_consensus_and_tolerate_the_loss_of_the_leader() {
     let cluster = TestCluster::new(3);
     let mut nodes =
         vec![start(&cluster, 1).await, start(&cluster, 2).await, start(&cluster, 3).await];
-    let first_leader = leader(&nodes.iter().collect::<Vec<_>>()).await;
+    leader(&nodes.iter().collect::<Vec<_>>()).await;
     for (number, node) in (1..).zip(&nodes) {
         // The two followers forward their proposals, and their own state includes the result immediately.
         let outcome = node.raft.propose(register(&cluster, number)).await.unwrap();
@@ -114,8 +114,14 @@ async fn three_nodes_reach_consensus_and_tolerate_the_loss_of_the_leader() {
     assert_eq!(nodes[1].raft.propose(primary(2, 0)).await.unwrap(), Outcome::Applied);
     let stale = nodes[2].raft.propose(primary(3, 0)).await.unwrap();
     assert!(matches!(stale, Outcome::Refused(_)), "{stale:?}");
-    let status = nodes[0].raft.status();
-    assert_eq!((status.voters.clone(), status.leader), (vec![1, 2, 3], Some(first_leader.get())));
+    // A delayed heartbeat can cause an election at any time.
+    let (first_leader, status) = eventually("the status names the leader", || {
+        let leader = nodes.iter().find(|node| node.raft.is_leader())?.peers_node();
+        let status = nodes[0].raft.status();
+        (status.leader == Some(leader.get())).then_some((leader, status))
+    })
+    .await;
+    assert_eq!(status.voters, [1, 2, 3]);
     serde_json::to_string(&status).unwrap();
 
     let place = nodes.iter().position(|node| node.peers_node() == first_leader).unwrap();

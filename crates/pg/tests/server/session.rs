@@ -165,8 +165,17 @@ async fn statement_errors_cancellation_and_termination_are_reported() {
     assert_eq!(connection.query("SELECT 1").await.unwrap()[0].text(0), Some("1"));
 
     let token = connection.cancel_token();
+    let sleeps = format!(
+        "SELECT FROM pg_stat_activity WHERE pid = {} AND wait_event = 'PgSleep'",
+        connection.backend_pid()
+    );
     let (slept, cancelled) = tokio::join!(connection.query("SELECT pg_sleep(60)"), async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        // The server ignores a cancel request that precedes the statement.
+        let begun = std::time::Instant::now();
+        while client.query(&sleeps, &[]).await.unwrap().is_empty() {
+            assert!(begun.elapsed() < Duration::from_secs(30), "the statement does not start");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
         token.cancel().await
     });
     cancelled.unwrap();

@@ -76,8 +76,8 @@ async fn wait_for_a_stalled_transaction_times_out() {
     read(&mut reader).unwrap();
     assert!(matches!(reader.next().await, Err(SpoolError::Unfinished)));
     assert!(matches!(reader.whole().await, Err(SpoolError::Unfinished)));
+    // The reader is polled first, and is waiting when the writer commits.
     let (whole, ()) = tokio::join!(reader.whole(), async {
-        tokio::time::sleep(PATIENCE / 3).await;
         writer.commit(Lsn(18)).unwrap();
         writer.show().unwrap();
     });
