@@ -3,7 +3,7 @@
 //! **Runs on:** every node; only the Raft leader suspends. **Invariant:** the slot of a database never passes a change
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
-//! **Layers:** `entry` · `lag` · `survey` ←
+//! **Layers:** `dump` ← `entry` · `lag` · `survey` ←
 //! `instances` ← `archive_hold` ← `contents` · `positions` · `roles` ·
 //! `status` · `wal_watch` ← `clones` · `reports` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
 //! `handle` · `suspension` ← `api` · `reseed` · `task` · `verification`
