@@ -185,6 +185,7 @@ async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
         create table derived (email citext, primary key (id)) inherits (base);
         alter table base add tenant text; insert into derived values (1, 'Ann', 'acme');
         create view invited as select derived.* from derived join (select 'ann'::citext as email) i using (email);
+        create view later as select * from derived where (id, 'B'::citext) > (1, 'a'::citext);
         create schema custom; set search_path = public, custom;
         create function same_length(varchar, varchar) returns boolean immutable return length($1) = length($2);
         create operator custom.= (function = same_length, leftarg = varchar, rightarg = varchar);
@@ -192,7 +193,7 @@ async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
     let write = router(cluster, 1);
     psql(&write.in_database("original"), schema);
     psql(&write, "create database dumped template original");
-    for sql in ["table derived", "table invited", "table alike"] {
+    for sql in ["table derived", "table invited", "table alike", "table later"] {
         assert_rows(cluster, "dumped", sql, &["1|Ann|acme"]).await;
     }
 }

@@ -50,9 +50,9 @@ $begin$;
 
 drop function if exists synapsedb.copy_search_path(text, text), synapsedb.copy_statement(text, text, text, text, jsonb);
 
--- The search_path for a statement that defines an object. pg_dump cannot qualify the equality operator of JOIN USING, NULLIF,
--- IS DISTINCT FROM and CASE, so the path has the schemas of those that the object or its parts use. Otherwise, citext values
--- would be compared as text.
+-- The search_path for a statement that defines an object. pg_dump cannot qualify the operators of JOIN USING, NULLIF, CASE,
+-- IS DISTINCT FROM and row comparisons, so the path has the schemas of the comparison operators that the object or its parts use.
+-- Otherwise, citext values would be compared as text.
 create or replace function synapsedb.definition_search_path(tag text, catalog oid, object oid) returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $path$
 declare
@@ -63,7 +63,7 @@ begin
         select classid, objid from pg_depend where (refclassid, refobjid) = (catalog, object) and deptype in ('a', 'i')) part (classid, objid)
     join pg_depend used using (classid, objid)
     join pg_operator o on (o.tableoid, o.oid) = (used.refclassid, used.refobjid)
-    where oprname = '=';
+    where oprname in ('=', '<>', '<', '<=', '>', '>=');
     return concat_ws(', ', 'pg_catalog', schemas, case when tag ~ 'INDEX$' then 'public' end, 'pg_temp');
 end
 $path$;
