@@ -185,7 +185,9 @@ async fn a_canceled_wait_is_an_error_if_code_suppresses_warnings_by_a_computed_n
         create procedure computed(suffix text) language plpgsql as $$ begin
             perform set_config('client_' || suffix, 'error', true); insert into t values (1); commit; end $$;
         create procedure dynamic(reversed text) language plpgsql as $$ begin
-            execute 'select ' || reverse(reversed); insert into t values (1); commit; end $$";
+            execute 'select ' || reverse(reversed); insert into t values (1); commit; end $$;
+        create procedure reading() language plpgsql as $$ begin
+            set local search_path = public; perform from t; commit; end $$";
     cluster.write_endpoint().sql(schema).await;
     lose_the_quorum(node).await;
     let reversed: String =
@@ -198,6 +200,11 @@ async fn a_canceled_wait_is_an_error_if_code_suppresses_warnings_by_a_computed_n
             never = cancel_every_wait(node) => match never {},
         };
         assert!(response[response.len() - 2].contains("C=08007"), "{sql}: {response:?}");
+        let response = tokio::select! {
+            response = wire.query("call reading()") => response,
+            never = cancel_every_wait(node) => match never {},
+        };
+        assert_eq!(response, ["C CALL", "Z I"], "a procedure that only reads has waited");
     }
 }
 

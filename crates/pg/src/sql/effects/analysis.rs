@@ -391,6 +391,8 @@ impl Analysis {
         let prefix = name.split(COMPUTED).next().unwrap_or_default();
         self.effects.insert_if(is_known && name == COMMIT_SCOPE, E::SetsScope);
         self.effects.insert_if(!is_known && COMMIT_SCOPE.starts_with(prefix), E::MaySetScope);
+        let may_be_level = !is_known && "client_min_messages".starts_with(prefix);
+        self.effects.insert_if(may_be_level, E::SuppressesWarnings);
         match (is_local, is_known) {
             // A rollback does not restore the seed.
             _ if name == "seed" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),

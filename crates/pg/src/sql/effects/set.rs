@@ -49,7 +49,7 @@ pub enum Effect {
     SetsParsing,
     /// Creates a temporary relation, which can hide a permanent one.
     CreatesTemporary,
-    /// Sets `client_min_messages` to `error`.
+    /// Sets `client_min_messages` to `error`, or a parameter whose computed name may be that.
     SuppressesWarnings,
     /// Makes commits wait until other members have stored them.
     AwaitsFlush,
@@ -244,7 +244,7 @@ impl Effects {
         use Effect as E;
         let starts = |any: &[&str]| any.iter().any(|prefix| name.starts_with(prefix));
         let mut effects = Self::of(match name {
-            "set_config" => &[E::Sets, E::SetsComputed, E::MaySetScope],
+            "set_config" => &[E::Sets, E::SetsComputed, E::MaySetScope, E::SuppressesWarnings],
             "set_durability" => &[E::Sets],
             "setseed"
             | "dblink_connect"

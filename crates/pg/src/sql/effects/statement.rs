@@ -177,7 +177,8 @@ impl Catalog {
         }
         match needs_parser && traits.has(Flags::MAY_SET.with(Flags::COMMITS)) {
             true => _ = effects.add(&self.of_parsed(text)),
-            false => effects.insert_if(needs_parser, E::MaySetScope),
+            false if needs_parser => effects.insert(&[E::MaySetScope, E::SuppressesWarnings]),
+            false => {}
         }
         effects
     }

@@ -71,7 +71,7 @@ fn routines_have_the_effects_of_their_statements() {
         ("perform set_config('app.' || a, b, true)", &[E::SetsLocally]),
         (
             "perform set_config(a, b, true) from t",
-            &[E::MaySetScope, E::SetsLocally, E::SetsParsing],
+            &[E::MaySetScope, E::SetsLocally, E::SetsParsing, E::SuppressesWarnings],
         ),
         ("set local seed = 0.5", &[E::Holds, E::HoldsUnlisted]),
         (

@@ -17,9 +17,8 @@ use crate::session::context::SessionContext;
 /// How long a second connection waits. The client cannot cancel it, and its open transaction could block decoding.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CLASS: &str = "synchronous_commit";
-/// The effects of code that can set `client_min_messages` without naming it.
-const HIDDEN_SETTERS: &[Effect] =
-    &[Effect::Unknown, Effect::SetsComputed, Effect::MaySetScope, Effect::SetsParsing];
+/// The effects of code that can set `client_min_messages` for one transaction, unseen by the router.
+const HIDDEN_SETTERS: &[Effect] = &[Effect::Unknown, Effect::SuppressesWarnings];
 
 /// What determines whether and how a session's commits are confirmed.
 #[derive(Default)]

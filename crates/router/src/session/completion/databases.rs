@@ -86,7 +86,7 @@ impl DatabaseState {
             put_warning(
                 &mut messages,
                 &format!("database \"{name}\" is not replicated"),
-                "Its tables and rows stay on this node, and will be missing when another node becomes the primary.",
+                "Its permanent tables stay on this node, and will be missing when another node becomes the primary.",
                 "Use a replicated database. See `synapsedb database ls`.",
             );
             put_message(&mut messages, backend::COMMAND_COMPLETE, &[body]);
