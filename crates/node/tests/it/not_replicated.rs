@@ -107,22 +107,6 @@ async fn unlogged_and_temporary_rows_stay_local_and_commands_report_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_write_to_a_local_database_gets_a_warning() {
-    const WARNING: &str = "is not replicated";
-    let cluster = crate::cluster(1).await;
-    let table = "create table notes (id int primary key); grant all on notes to synapsedb";
-    cluster.node(1).agent_server().in_database("postgres").sql(table).await;
-    let local = cluster.write_endpoint().in_database("postgres");
-    let writes = "insert into notes values (1); update notes set id = 2";
-    let text = psql(&local, writes);
-    assert!(text.matches(WARNING).count() == 1 && text.contains("UPDATE 1"), "{text}");
-    let text = psql(&local, "table notes");
-    assert!(!text.contains(WARNING), "{text}");
-    let text = psql(&cluster.write_endpoint(), &format!("{table}; {writes}"));
-    assert!(!text.contains(WARNING), "{text}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn rows_of_partitioned_tables_are_replicated_to_the_correct_partitions() {
     let cluster = shared().await;
     let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number));

@@ -426,8 +426,7 @@ impl ResponseForwarder<'_> {
             b"DEALLOCATE\0" => self.statements.named.deallocated(),
             _ => {}
         }
-        let replacement = self.completion.databases.with_local_warning(self.context, body);
-        replacement.map_or(Action::Pass, Action::Replace)
+        Action::Pass
     }
 
     fn translate_error(&mut self, server: &mut Connection, body: &[u8]) -> Action {

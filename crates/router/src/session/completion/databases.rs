@@ -1,22 +1,17 @@
 //! Makes statements wait until a new or suspended database is replicated, and accompanies the statements that create,
-//! rename, copy or drop a database. Warns a client that writes to a database which is not replicated.
+//! rename, copy or drop a database.
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use synapsedb_cluster::database_service::Admission;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::split_accepted;
 use synapsedb_pg::sql::statement::{self, DatabaseCommand};
-use synapsedb_pg::wire::backend;
 
 use super::drop_database;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
-use crate::wire::messages::{Failure, error_field, put_message, put_warning};
-
-/// How the command tags of statements that create tables or change rows begin.
-const WRITE_TAGS: [&str; 5] = ["INSERT ", "UPDATE ", "DELETE ", "MERGE ", "CREATE TABLE"];
+use crate::wire::messages::{Failure, error_field, put_warning};
 
 /// What a message waits for.
 pub(crate) struct DatabaseWait {
@@ -37,8 +32,6 @@ pub(crate) struct DatabaseState {
     has_waited: bool,
     /// The node that has reported that the session's database is local to it.
     local_to: Option<NodeId>,
-    /// The session has written on its current server, and was warned if necessary.
-    has_written: bool,
     /// The commands of the current transaction.
     commands: Vec<PendingCommand>,
     /// Idle connections to a database are closed while its guard exists.
@@ -62,36 +55,6 @@ impl DatabaseState {
                 last.command.names.clear();
             }
         }
-    }
-
-    /// Takes the body of a CommandComplete. Returns that message with a warning before it, if it ends the session's
-    /// first write to a database whose rows the next primary will lack.
-    pub(crate) fn with_local_warning(
-        &mut self,
-        context: &SessionContext,
-        body: &[u8],
-    ) -> Option<Bytes> {
-        if self.has_written
-            || !WRITE_TAGS.iter().any(|tag| body.starts_with(tag.as_bytes()))
-            || context.route().to != Endpoint::Write
-        {
-            return None;
-        }
-        self.has_written = true;
-        let (databases, name) = (context.cluster().databases.as_ref()?, &context.account.database);
-        let is_local = context.database_id().is_none()
-            && (self.local_to.is_some() || databases.is_local(name));
-        is_local.then(|| {
-            let mut messages = Vec::new();
-            put_warning(
-                &mut messages,
-                &format!("database \"{name}\" is not replicated"),
-                "Its permanent tables stay on this node, and will be missing when another node becomes the primary.",
-                "Use a replicated database. See `synapsedb database ls`.",
-            );
-            put_message(&mut messages, backend::COMMAND_COMPLETE, &[body]);
-            Bytes::from(messages)
-        })
     }
 
     pub(crate) fn has_waited(&self) -> bool {
