@@ -186,17 +186,20 @@ async fn a_canceled_wait_is_an_error_if_code_suppresses_warnings_by_a_computed_n
             perform set_config('client_' || suffix, 'error', true); insert into t values (1); commit; end $$;
         create procedure dynamic(reversed text) language plpgsql as $$ begin
             execute 'select ' || reverse(reversed); insert into t values (1); commit; end $$;
+        create procedure formatted(level text) language plpgsql as $$ begin
+            execute format('set local %s = %L', 'client_min_messages', level); insert into t values (1); end $$;
         create procedure reading() language plpgsql as $$ begin
             set local search_path = public; perform from t; commit; end $$";
     cluster.write_endpoint().sql(schema).await;
     lose_the_quorum(node).await;
     let reversed: String =
         "set_config(''client_min_messages'', ''error'', true)".chars().rev().collect();
-    for sql in ["call computed('min_messages')".to_owned(), format!("call dynamic('{reversed}')")] {
+    let dynamic = format!("call dynamic('{reversed}')");
+    for sql in ["call formatted('error')", "call computed('min_messages')", &dynamic] {
         let settings = [("synchronous_commit", "on")];
         let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
         let response = tokio::select! {
-            response = wire.query(&sql) => response,
+            response = wire.query(sql) => response,
             never = cancel_every_wait(node) => match never {},
         };
         assert!(response[response.len() - 2].contains("C=08007"), "{sql}: {response:?}");

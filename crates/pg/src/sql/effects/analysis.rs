@@ -184,6 +184,7 @@ impl Analysis {
                     self.effects.insert(&[E::LocksAny, E::NodeLocal]);
                     unresolved.push(sql);
                 }
+                self.effects.add(&Effects::of_commit_settings(command.as_bytes()));
                 self.statement(&command);
             } else {
                 unresolved.push(sql);

@@ -143,7 +143,8 @@ impl Effects {
                     && is_any(verb, &["set", "local", "session", "set_config"])
             };
             if sets("client_min_messages") {
-                let shows_warnings = is_any(value, &["warning", "notice", "info", "log"]);
+                let shows_warnings = is_any(value, &["warning", "notice", "info", "log"])
+                    || is_any(value, &["debug", "debug1", "debug2", "debug3", "debug4", "debug5"]);
                 effects.insert_if(!shows_warnings, Effect::SuppressesWarnings);
             } else if (sets("synchronous_commit") || is_any(name, &["set_durability"]))
                 && !is_any(value, &["local", "off", "false", "no", "0"])

@@ -73,6 +73,11 @@ fn routines_have_the_effects_of_their_statements() {
             "perform set_config(a, b, true) from t",
             &[E::MaySetScope, E::SetsLocally, E::SetsParsing, E::SuppressesWarnings],
         ),
+        ("set local client_min_messages = debug1", &[E::SetsLocally]),
+        (
+            "execute format('set local %s = %L', 'client_min_messages', a)",
+            &[E::SetsLocally, E::SuppressesWarnings],
+        ),
         ("set local seed = 0.5", &[E::Holds, E::HoldsUnlisted]),
         (
             "execute (select command from t)",
