@@ -186,6 +186,13 @@ async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
         alter table base add tenant text; insert into derived values (1, 'Ann', 'acme');
         create view invited as select derived.* from derived join (select 'ann'::citext as email) i using (email);
         create view later as select * from derived where (id, 'B'::citext) > (1, 'a'::citext);
+        create materialized view grouped as select * from derived group by id;
+        create unique index on grouped (id);
+        create function trimmed(t text) returns text language sql immutable as 'select btrim(t)';
+        create function slug(t text) returns text language sql immutable as 'select lower(trimmed(t))';
+        create table titled (id int primary key, title text, slug text generated always as (slug(title)) stored);
+        insert into titled values (1, 'Acme');
+        create view slugs as select id, 'Ann' as name, slug from titled;
         create schema custom; set search_path = public, custom;
         create function same_length(varchar, varchar) returns boolean immutable return length($1) = length($2);
         create operator custom.= (function = same_length, leftarg = varchar, rightarg = varchar);
@@ -193,8 +200,8 @@ async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {
     let write = router(cluster, 1);
     psql(&write.in_database("original"), schema);
     psql(&write, "create database dumped template original");
-    for sql in ["table derived", "table invited", "table alike", "table later"] {
-        assert_rows(cluster, "dumped", sql, &["1|Ann|acme"]).await;
+    for relation in ["derived", "invited", "alike", "later", "grouped", "slugs"] {
+        assert_rows(cluster, "dumped", &format!("table {relation}"), &["1|Ann|acme"]).await;
     }
 }
 

@@ -60,6 +60,8 @@ pub(super) async fn publish(
     for statement in after {
         copy.statement(statement);
     }
+    copy.flush(client).await?;
+    client.batch_execute("select synapsedb.copy_view_rows()").await?;
     copy.object = None;
     for (tag, text) in std::mem::take(&mut copy.deferred) {
         copy.queue(tag, &text, None, None);

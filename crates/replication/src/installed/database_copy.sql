@@ -52,10 +52,13 @@ drop function if exists synapsedb.copy_search_path(text, text), synapsedb.copy_s
 
 -- The search_path for a statement that defines an object. pg_dump cannot qualify the operators of JOIN USING, NULLIF, CASE,
 -- IS DISTINCT FROM and row comparisons, so the path has the schemas of the comparison operators that the object or its parts use.
--- Otherwise, citext values would be compared as text.
+-- Otherwise, citext values would be compared as text. Indexes and generated columns also get public, because the server inlines
+-- their SQL functions, whose bodies may use unqualified names.
 create or replace function synapsedb.definition_search_path(tag text, catalog oid, object oid) returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp as $path$
 declare
+    inlines constant boolean := tag ~ 'INDEX$' or tag = 'CREATE TABLE'
+        and exists (select from pg_attribute where attrelid = object and attgenerated <> '');
     schemas text;
 begin
     select string_agg(distinct oprnamespace::regnamespace::text, ', ') into schemas
@@ -64,7 +67,7 @@ begin
     join pg_depend used using (classid, objid)
     join pg_operator o on (o.tableoid, o.oid) = (used.refclassid, used.refobjid)
     where oprname in ('=', '<>', '<', '<=', '>', '>=');
-    return concat_ws(', ', 'pg_catalog', schemas, case when tag ~ 'INDEX$' then 'public' end, 'pg_temp');
+    return concat_ws(', ', 'pg_catalog', schemas, case when inlines then 'public' end, 'pg_temp');
 end
 $path$;
 
@@ -141,13 +144,6 @@ begin
         end if;
         perform synapsedb.publish_rows(relation, null);
     end loop;
-    for relation in select oid from synapsedb.copied_relations('m') r join pg_class on oid = r
-        where relispopulated and not exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, r, 'e'))
-    loop
-        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, true)', relation), current_user);
-        perform synapsedb.publish_rows(relation, null);
-        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, false)', relation), current_user);
-    end loop;
     for relation in select synapsedb.copied_relations('S') loop
         execute format('select last_value, is_called from %s', relation) into state;
         perform synapsedb.tell_statement('ALTER SEQUENCE', format('select synapsedb.continue_sequence(%L, %L, %s)',
@@ -156,6 +152,22 @@ begin
     end loop;
 end
 $rows$;
+
+-- Follows all definitions, because pg_dump defines a view that groups by a primary key only after that key.
+create or replace function synapsedb.copy_view_rows() returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $views$
+declare
+    relation regclass;
+begin
+    for relation in select oid from synapsedb.copied_relations('m') r join pg_class on oid = r
+        where relispopulated and not exists (select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, r, 'e'))
+    loop
+        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, true)', relation), current_user);
+        perform synapsedb.publish_rows(relation, null);
+        perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_view_writable(%L, false)', relation), current_user);
+    end loop;
+end
+$views$;
 
 -- Runs on the other nodes: moves a copied sequence above the value that it has on its creator.
 create or replace function synapsedb.continue_sequence(relation regclass, value bigint, creator integer) returns void
@@ -283,4 +295,4 @@ revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
     synapsedb.definition_search_path(text, oid, oid), synapsedb.with_column_order(text), synapsedb.copy_database_rows(),
     synapsedb.copy_statement(text, text, text, text, jsonb, text), synapsedb.publish_copy_boundary(text, text, text),
-    synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
+    synapsedb.copy_view_rows(), synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
