@@ -47,7 +47,8 @@ pub fn run(
         }
         let copying = known.status == MemberStatus::Joining;
         let done = (|| {
-            agents.change(&ChangeBody::Dismiss { node: id })?;
+            let dismissal = agents.change(&ChangeBody::Dismiss { node: id });
+            dismissal.or_else(|error| if is_removed(&agents, id) { Ok(()) } else { Err(error) })?;
             if copying {
                 return Ok(());
             }
