@@ -68,7 +68,7 @@ async fn logs_rotate_and_backends_get_their_own_oom_score() {
 fn without_rust_the_start_script_starts_the_containers() {
     let dir = tempfile::tempdir().unwrap();
     // Only these programs are on the path. Shell functions replace Docker and the memory check.
-    for program in ["dirname", "sed", "head", "sort"] {
+    for program in ["dirname", "readlink", "sed", "head", "sort"] {
         std::os::unix::fs::symlink(format!("/usr/bin/{program}"), dir.path().join(program))
             .unwrap();
     }
