@@ -107,6 +107,11 @@ async fn merge_into_a_parent_computes_generated_columns(cluster: &Cluster) {
 }
 
 async fn set_logged_uses_the_search_path_of_its_statement(cluster: &Cluster) {
+    // Later versions build indexes with a fixed search path, and reject these definitions.
+    let is_supported = "select current_setting('server_version_num')::int < 170000";
+    if cluster.node(1).value(is_supported).await == "f" {
+        return;
+    }
     let setup = "create schema loaded; create schema helpers; set local search_path = loaded, helpers;
         create function helpers.successor(int) returns int immutable return $1 + 1;
         create function next(int) returns int language plpgsql immutable as 'begin return successor($1); end';

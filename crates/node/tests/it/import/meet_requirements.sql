@@ -18,6 +18,12 @@ begin
     loop
         execute 'drop index if exists ' || object;
     end loop;
+    -- These checks depend on the time zone.
+    for object in select format('%s drop constraint %I', conrelid::regclass, conname) from pg_constraint
+        where contype = 'c' and conislocal and conname ~ '^visit[0-9]+_check$'
+    loop
+        execute 'alter table ' || object;
+    end loop;
     foreach object in array array(select oid::regclass::text from pg_class where relowner = ':schema'::regrole and relkind = 'r') loop
         continue when to_regclass(object) is null;
         if exists (select from pg_index where indrelid = object::regclass and indisprimary and indimmediate and not exists (
