@@ -142,9 +142,9 @@ fn replace_data<'a>(
 ) -> Result<String> {
     let (cluster, node, id) = (&local.cluster, &local.node, local.node.id);
     let (agents, timeout) = (Agents::new(cluster), options.timeout());
-    // The vote of a stopped node may be the one that is missing.
+    // The vote of a stopped node may be the one that is missing, even if the leader has not noticed that yet.
     if outage.stopped.is_none()
-        && agents.state_now().is_none()
+        && agents.state_now().is_none_or(|state| agents.few_without(id, &state))
         && supervisor::running_agent(cluster, node).is_none()
     {
         outage.stopped = Some(StoppedNode::new(local, journal)?);
