@@ -176,6 +176,23 @@ async fn provisioning_scripts_work_as_on_one_server() {
     template_without_connections_is_copied_repeatedly(&cluster).await;
     session_copies_its_own_database(&cluster).await;
     initial_copy_keeps_operators_and_column_order(&cluster).await;
+    initial_copy_resolves_names_in_functions_and_keeps_extension_versions(&cluster).await;
+}
+
+async fn initial_copy_resolves_names_in_functions_and_keeps_extension_versions(cluster: &Cluster) {
+    let write = router(cluster, 1);
+    psql(&write, "create database utilities");
+    psql(&write.in_database("utilities"), include_str!("databases/utility_functions.sql"));
+    psql(&write, "create database resolved template utilities");
+    for relation in ["indexed", "child", "titles", "\"Event Log\"", "app.post", "typed", "hashed"] {
+        let sql = format!("set search_path = public, util, app; select title from {relation}");
+        assert_rows(cluster, "resolved", &sql, &["Acme"]).await;
+    }
+    let indexes = "select count(*) = case when current_setting('server_version_num')::int < 170000 then 5 else 0 end
+        from pg_index where indisvalid and indexprs is not null and pg_get_indexdef(indexrelid) ~ 'slug'";
+    assert_rows(cluster, "resolved", indexes, &["t"]).await;
+    let version = "select extversion from pg_extension where extname = 'pg_trgm'";
+    assert_rows(cluster, "resolved", version, &["1.5"]).await;
 }
 
 async fn initial_copy_keeps_operators_and_column_order(cluster: &Cluster) {

@@ -264,6 +264,33 @@ begin
 end
 $role$;
 
+-- The schemas of the user-defined functions and operators in the expressions of some tables. Such a function often calls others
+-- of its schema by unqualified names.
+create or replace function synapsedb.function_schemas(tables oid[]) returns name[]
+language plpgsql stable set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off
+set plan_cache_mode = force_generic_plan as $schemas$
+begin
+    return array(
+        select distinct (select nspname from pg_namespace where oid = schema)
+        from unnest(tables) relation, lateral (
+            select 'pg_class'::regclass::oid, unnest(relation || array(select relid::oid from pg_partition_ancestors(relation))
+                || array(select indexrelid from pg_index where indrelid = relation))
+            union all
+            select tableoid, oid from pg_constraint where conrelid = relation
+            union all
+            select tableoid, oid from pg_constraint
+            where contypid = any (array(select atttypid from pg_attribute where attrelid = relation and atttypid >= 16384))
+            union all
+            select tableoid, oid from pg_attrdef where adrelid = relation
+        ) part (catalog, object), unnest(array(
+            select case refclassid
+                when 'pg_proc'::regclass then (select pronamespace from pg_proc where oid = refobjid)
+                when 'pg_operator'::regclass then (select oprnamespace from pg_operator where oid = refobjid) end
+            from pg_depend where (classid, objid) = (catalog, object))) schema
+        where schema is not null order by 1);
+end
+$schemas$;
+
 -- The search_path for statements that have no writer's settings, or null if the tables' expressions need none. Even planning a
 -- query resolves the names in an SQL function that an index calls.
 create or replace function synapsedb.default_search_path(relations regclass[]) returns text
@@ -290,7 +317,8 @@ begin
         || 'public'::name;
     return concat_ws(', ', 'pg_catalog', synapsedb.trusted_schemas(
         (select relowner from pg_class c join pg_roles r on r.oid = relowner where c.oid = any (tables) order by rolsuper limit 1),
-        to_jsonb(nearby || array(select nspname from pg_namespace where oid in (select extnamespace from pg_extension) order by 1))),
+        to_jsonb(nearby || array(select nspname from pg_namespace where oid in (select extnamespace from pg_extension) order by 1)
+            || synapsedb.function_schemas(tables))),
         'pg_temp, pg_fallback', (select string_agg(quote_ident(name), ', ') from unnest(nearby) name));
 end
 $path$;

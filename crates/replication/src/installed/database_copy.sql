@@ -48,18 +48,33 @@ begin
 end
 $begin$;
 
-drop function if exists synapsedb.copy_search_path(text, text), synapsedb.copy_statement(text, text, text, text, jsonb);
+drop function if exists synapsedb.copy_search_path(text, text), synapsedb.copy_statement(text, text, text, text, jsonb),
+    synapsedb.definition_search_path(text, oid, oid);
+
+-- The tables whose expressions the server may simplify for a statement of pg_dump. ATTACH PARTITION has no object address.
+create or replace function synapsedb.definition_tables(statement text, catalog oid, object oid) returns setof regclass
+language plpgsql stable set search_path = pg_catalog, pg_temp as $tables$
+declare
+    name constant text := '((?:[^ "\n]|"[^"]*")+)';
+    altered constant text[] := regexp_match(statement, format('^ALTER (?:TABLE|TABLE ONLY|INDEX) %s(?: ATTACH PARTITION %1$s)?', name));
+begin
+    return query select coalesce((select indrelid from pg_index where indexrelid = id), id)::regclass from (
+        select to_regclass(unnest(altered))::oid
+        union all select object where catalog = 'pg_class'::regclass
+        union all select confrelid from pg_constraint where (tableoid, oid) = (catalog, object)) named (id)
+    where id > 0;
+end
+$tables$;
 
 -- The search_path for a statement that defines an object. pg_dump cannot qualify the operators of JOIN USING, NULLIF, CASE,
 -- IS DISTINCT FROM and row comparisons, so the path has the schemas of the comparison operators that the object or its parts use.
--- Otherwise, citext values would be compared as text. Indexes and generated columns also get public, because the server inlines
--- their SQL functions, whose bodies may use unqualified names.
-create or replace function synapsedb.definition_search_path(tag text, catalog oid, object oid) returns text language plpgsql stable
-set search_path = pg_catalog, pg_temp as $path$
+-- Otherwise, citext values would be compared as text. A table whose expressions call user-defined functions adds its own path,
+-- because the server inlines SQL functions, whose bodies may use unqualified names.
+create or replace function synapsedb.definition_search_path(tag text, statement text, catalog oid, object oid) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp as $path$
 declare
-    inlines constant boolean := tag ~ 'INDEX$' or tag = 'CREATE TABLE'
-        and exists (select from pg_attribute where attrelid = object and attgenerated <> '');
     schemas text;
+    table_paths text;
 begin
     select string_agg(distinct oprnamespace::regnamespace::text, ', ') into schemas
     from (select catalog, object union
@@ -67,9 +82,24 @@ begin
     join pg_depend used using (classid, objid)
     join pg_operator o on (o.tableoid, o.oid) = (used.refclassid, used.refobjid)
     where oprname in ('=', '<>', '<', '<=', '>', '>=');
-    return concat_ws(', ', 'pg_catalog', schemas, case when inlines then 'public' end, 'pg_temp');
+    if tag in ('CREATE TABLE', 'ALTER TABLE') or tag ~ 'INDEX$' then
+        select string_agg(synapsedb.table_search_path(relation), ', ') into table_paths
+        from synapsedb.definition_tables(statement, catalog, object) relation
+        where synapsedb.function_schemas(array[relation::oid]) <> '{}';
+    end if;
+    return concat_ws(', ', 'pg_catalog', schemas, coalesce(table_paths, 'pg_temp'));
 end
 $path$;
+
+-- The VERSION clause that pg_dump omits, if the extension has another version than the default and that can be installed.
+create or replace function synapsedb.extension_version_clause(extension text) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp as $version$
+begin
+    return (select format(' version %L', version) from pg_available_extensions e
+        join pg_available_extension_versions v on (v.name, v.version) = (e.name, e.installed_version)
+        where e.name = extension and installed_version <> default_version);
+end
+$version$;
 
 -- INHERITS puts the columns of the parents first, even those that were added later. If that would change the order in the table
 -- that `statement` creates, returns the statements that create it with a temporary first parent, which has the original order.
@@ -111,6 +141,9 @@ begin
         if found then
             return;
         end if;
+    end if;
+    if tag = 'CREATE EXTENSION' then
+        statement := concat(statement, synapsedb.extension_version_clause(extension));
     end if;
     role := coalesce((select pg_get_userbyid(extowner) from pg_extension where extname = extension), role, current_user);
     -- These commands need CREATE on the database, which has its default privileges on the other nodes until the copy ends.
@@ -293,6 +326,7 @@ $accept$;
 revoke all on function synapsedb.can_be_cloned(), synapsedb.catalog_fingerprint(), synapsedb.contents_digest(text),
     synapsedb.sequence_states(), synapsedb.accept_clone(integer, jsonb) from public;
 revoke all on function synapsedb.set_database_owner(name), synapsedb.begin_database_copy(),
-    synapsedb.definition_search_path(text, oid, oid), synapsedb.with_column_order(text), synapsedb.copy_database_rows(),
+    synapsedb.definition_tables(text, oid, oid), synapsedb.definition_search_path(text, text, oid, oid),
+    synapsedb.extension_version_clause(text), synapsedb.with_column_order(text), synapsedb.copy_database_rows(),
     synapsedb.copy_statement(text, text, text, text, jsonb, text), synapsedb.publish_copy_boundary(text, text, text),
     synapsedb.copy_view_rows(), synapsedb.continue_sequence(regclass, bigint, integer), synapsedb.end_database_copy() from public;
