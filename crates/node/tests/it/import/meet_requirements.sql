@@ -18,9 +18,9 @@ begin
     loop
         execute 'drop index if exists ' || object;
     end loop;
-    -- These checks depend on the time zone.
+    -- These checks depend on the time zone or the clock.
     for object in select format('%s drop constraint %I', conrelid::regclass, conname) from pg_constraint
-        where contype = 'c' and conislocal and conname ~ '^visit[0-9]+_check$'
+        where contype = 'c' and conislocal and conname ~ '^(visit[0-9]+|job[0-9]+_run_at)_check$'
     loop
         execute 'alter table ' || object;
     end loop;
