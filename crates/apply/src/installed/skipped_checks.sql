@@ -82,7 +82,7 @@ begin
                 or k.contypid <> 0 and synapsedb.tree_has_node(k.conbin::text, '(NULL|BOOLEAN)TEST|(COALESCE|CASE|DISTINCT|MINMAX)EXPR')
                 or exists (
                     select from synapsedb.tree_calls(k.conbin::text) called
-                    where (select p.provolatile <> 'i' or k.contypid <> 0 and (p.oid >= 16384 or not p.proisstrict)
+                    where (select bool_or(p.provolatile <> 'i' or k.contypid <> 0 and (p.oid >= 16384 or not p.proisstrict))
                         from pg_proc p where p.oid = called.function)))
         order by k.oid);
 end

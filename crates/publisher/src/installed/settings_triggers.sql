@@ -225,7 +225,7 @@ begin
         perform synapsedb.refresh_settings_triggers(array(select tgrelid from pg_trigger where tgname = 'synapsedb_settings'))
         from pg_event_trigger_ddl_commands() c
         where c.schema_name !~ '^(pg_|synapsedb$)' and (
-            select provolatile = 'i' and synapsedb.routine_source(oid, prosrc) ~* 'current_setting'
+            select bool_or(provolatile = 'i' and synapsedb.routine_source(oid, prosrc) ~* 'current_setting')
             from pg_proc where oid = c.objid);
     else
         perform synapsedb.refresh_settings_triggers(synapsedb.tables_of_command()

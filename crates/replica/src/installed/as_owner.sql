@@ -284,7 +284,7 @@ begin
             select tableoid, oid from pg_attrdef where adrelid = relation
         ) part (catalog, object), unnest(array(
             select case refclassid
-                when 'pg_proc'::regclass then (select pronamespace from pg_proc where oid = refobjid)
+                when 'pg_proc'::regclass then (select pronamespace from pg_proc where oid = refobjid limit 1)
                 when 'pg_operator'::regclass then (select oprnamespace from pg_operator where oid = refobjid) end
             from pg_depend where (classid, objid) = (catalog, object))) schema
         where schema is not null order by 1);

@@ -86,7 +86,7 @@ begin
                 and case f.kind when 'key' then r.need = 'rows' when 'use' then not r.on_write else true end
             union all
             select 1255, p.routine, false, case when p.is_local or r.need = 'local' then 'local' else 'refused' end
-            from routine p, lower(case r.class when 1255 then (select proname from pg_proc where oid = r.object)
+            from routine p, lower(case r.class when 1255 then (select proname from pg_proc where oid = r.object limit 1)
                 else (select relname from pg_class where oid = r.object) end::text collate "default") word
             where r.need <> 'children' and (not r.on_write or p.code ~ '\m(insert|update|delete|merge|copy|truncate|refresh)\M')
                 and (r.class = 1255 or p.code ~ '\m(from|insert|update|merge|table|copy|truncate|refresh)\M')
