@@ -22,7 +22,7 @@ begin
         when 'domain default' then (select pg_get_expr(typdefaultbin, 0) from pg_type where oid = w.object)
         when 'view' then pg_get_viewdef(w.object) when 'materialized view' then pg_get_viewdef(w.object)
         when 'routine' then (select concat(pg_get_function_arguments(oid), pg_get_function_sqlbody(oid), ' ',
-            quote_literal(concat_ws(' ', prosrc, probin, proconfig))) from pg_proc where oid = w.object)
+            quote_literal(concat_ws(' ', prosrc, probin, proconfig))) from pg_proc where oid = w.object order by age(xmin) limit 1)
         when 'trigger' then pg_get_triggerdef(w.object) when 'rule' then pg_get_ruledef(w.object)
         when 'policy' then (select concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))
             from pg_policy where oid = w.object)

@@ -16,8 +16,8 @@ create unlogged table if not exists synapsedb.renamed_object (class oid not null
 create or replace function synapsedb.has_new_name(class oid, object oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp as $new$
 begin
-    return (select starts_with((pg_identify_object(class, object, 0)).identity || '(',
-            concat((select quote_ident(nspname) || '.' from pg_namespace where oid = namespace), quote_ident(name), '(')) is not true
+    return (select bool_or(starts_with((pg_identify_object(class, object, 0)).identity || '(',
+            concat((select quote_ident(nspname) || '.' from pg_namespace where oid = namespace), quote_ident(name), '(')) is not true)
         from (select typnamespace, typname from pg_type where class = tableoid and oid = object and typarray <> 0
             union all select pronamespace, proname from pg_proc where class = tableoid and oid = object
             union all select null, nspname from pg_namespace where class = tableoid and oid = object

@@ -11,7 +11,7 @@ language plpgsql stable set search_path = pg_catalog, pg_temp as $calls$
 begin
     return not synapsedb.tree_uses_local_identifiers(expression) and not exists (
         select from synapsedb.tree_calls(expression) called
-        where (select p.provolatile = 'i' and (p.oid < 16384 or l.lanname in ('c', 'internal'))
+        where (select bool_and(p.provolatile = 'i' and (p.oid < 16384 or l.lanname in ('c', 'internal')))
             from pg_proc p join pg_language l on l.oid = p.prolang where p.oid = called.function) is not true);
 end
 $calls$;

@@ -74,7 +74,8 @@ async fn a_function_can_be_replaced_again_with_an_old_snapshot() {
     let [late, early] = sessions(&cluster, "replaced_twice", &function(1)).await;
     late.rows("begin isolation level repeatable read; select 1").await.unwrap();
     early.rows(&function(2)).await.unwrap();
-    let user = "create table checked (id int primary key check (id <> f())); insert into checked values (1)";
+    let user = "create table checked (id int primary key check (id <> f())); insert into checked values (1);
+        alter table checked add copied int default f()";
     late.rows(&format!("{}; {user}; commit", function(3))).await.unwrap();
     cluster.all_show("select replaced_twice.f()", &["3"]).await;
 }
