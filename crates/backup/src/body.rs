@@ -117,7 +117,7 @@ pub struct ListBody {
 }
 
 /// A complete backup.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct BackupBody {
     /// Its name.
     #[schema(example = "20250517T080000Z-2")]

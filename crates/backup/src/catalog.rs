@@ -85,7 +85,7 @@ async fn list(context: &BackupContext, checked_with: &mut Option<Arc<Keys>>) -> 
 fn check_sharing(context: &BackupContext, expected: Option<OffsetDateTime>) {
     let expected = expected.filter(|_| !context.sees_all_stores());
     let mut status = context.status.lock();
-    status.lacks_backup = expected.is_some_and(|point_at| !status.has_listed(point_at));
+    status.missing = expected.filter(|point_at| !status.has_listed(*point_at));
 }
 
 /// Records the result of a listing that started when the newest known backup was that of `known_at`.

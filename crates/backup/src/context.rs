@@ -426,7 +426,7 @@ impl BackupContext {
         let wanted = self.wanted.borrow().unwrap_or(false);
         NodeReport {
             stored: status.stored.clone(),
-            lacks_backup: status.lacks_backup,
+            missing: status.missing,
             running: status.running.as_ref().map(|running| running.body.clone()),
             failure: status.current_failure().cloned(),
             archive: ArchiveBody {

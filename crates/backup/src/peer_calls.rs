@@ -50,7 +50,7 @@ pub(super) async fn refresh(context: &BackupContext) {
         report.archive = ArchiveBody::default();
         if !nodes.contains(node) {
             (report.running, report.failure) = (None, None);
-            report.lacks_backup = false;
+            report.missing = None;
         }
     }
     status.peers.extend(

@@ -29,8 +29,8 @@ pub(super) struct BackupStatus {
     pub(super) is_listed: bool,
     pub(super) stored: Option<NewestBackup>,
     pub(super) store_error: Option<String>,
-    /// Whether the last listing lacked a backup that another node had reported before that listing.
-    pub(super) lacks_backup: bool,
+    /// The time of a backup that another node had reported before the last listing, if that listing lacked it.
+    pub(super) missing: Option<OffsetDateTime>,
     pub(super) key_warning: Option<String>,
     /// Why this node's archive cannot be recovered to the present until another backup is taken.
     pub(super) gap: Option<String>,
@@ -76,7 +76,8 @@ pub(super) struct NodeReport {
     pub(super) running: Option<RunningBody>,
     pub(super) failure: Option<FailureBody>,
     pub(super) archive: ArchiveBody,
-    pub(super) lacks_backup: bool,
+    #[serde(with = "time::serde::rfc3339::option")]
+    pub(super) missing: Option<OffsetDateTime>,
 }
 
 impl BackupStatus {
@@ -106,7 +107,8 @@ impl BackupStatus {
                 let host = member.addresses.peers.rsplit_once(':').unwrap_or_default().0;
                 hosts.push(format!("{host} (node {node})"));
             } else {
-                is_lacking |= report.lacks_backup;
+                // An older backup can be missing because backup.store has changed since then.
+                is_lacking |= report.missing >= Some(newest.point_at);
             }
         }
         (is_lacking && !hosts.is_empty()).then(|| {
@@ -202,5 +204,42 @@ impl BackupStatus {
             }),
         ];
         warnings.into_iter().flatten().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use synapsedb_core::state::{Addresses, Command};
+
+    use super::*;
+
+    #[test]
+    fn a_store_is_unshared_only_if_a_listing_lacked_the_newest_backup() {
+        let [owner, other] = [1, 2].map(|number| NodeId::new(number).unwrap());
+        let mut state = ClusterState::default();
+        for node in [owner, other] {
+            state.apply(&Command::RegisterMember {
+                node,
+                uuid: node.to_string(),
+                incarnation: Incarnation::FIRST,
+                addresses: Addresses::default(),
+                system_identifier: node.to_string(),
+                postgres_version: 150_000,
+            });
+        }
+        let point_at =
+            OffsetDateTime::from_unix_timestamp_nanos(1_750_000_000_123_456_789).unwrap();
+        let body = BackupBody::default();
+        let stored = Some(NewestBackup { source: (owner, Incarnation::FIRST), point_at, body });
+        let own = NodeReport { stored: stored.clone(), ..NodeReport::default() };
+        let mut status = BackupStatus { stored, ..BackupStatus::default() };
+        for (missing, is_unshared) in
+            [(None, false), (Some(point_at - TOLERANCE), false), (Some(point_at), true)]
+        {
+            let sent = serde_json::to_string(&NodeReport { missing, ..NodeReport::default() });
+            status.peers.insert(other, serde_json::from_str(&sent.unwrap()).unwrap());
+            assert_eq!(status.unshared(&state, owner, &own).is_some(), is_unshared, "{missing:?}");
+        }
     }
 }
