@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use synapsedb_cluster::gossip::MemberView;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::sequence::Run;
 use synapsedb_replica::this_node::ThisNode;
@@ -19,7 +20,7 @@ use super::server::{Mark, MarkKey, Name, Scan, Sequence, Server};
 pub(super) const SERVICE: &str = "sequences.handover";
 /// How long a healthy member may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// A member whose last heartbeat is older than this is not waited for.
+/// A member that has sent or received no heartbeat for this long is not waited for.
 const HEARTBEAT_AGE_MS_MAX: u64 = 500;
 /// The same once the request has been sent: a busy member must not be mistaken for a failed one.
 const PENDING_HEARTBEAT_AGE_MS_MAX: u64 = 3000;
@@ -173,13 +174,7 @@ async fn accept(
 /// There is no response if the member is down or runs an earlier release. Its replicated reservations apply then.
 async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Response> {
     let is_healthy = |age_ms_max: u64| {
-        node.gossip.view().members.get(&member).is_some_and(|member| {
-            member.heartbeat_age_ms.is_some_and(|age_ms| age_ms <= age_ms_max)
-                && member
-                    .facts
-                    .as_ref()
-                    .is_some_and(|facts| facts.server_is_up() && facts.fault.is_none())
-        })
+        node.gossip.view().members.get(&member).is_some_and(|view| can_respond(view, age_ms_max))
     };
     let failure = async {
         let mut age_ms_max = HEARTBEAT_AGE_MS_MAX;
@@ -200,4 +195,43 @@ async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Respon
             );
         })
         .ok()
+}
+
+/// A member that can send but not receive would never get the request.
+fn can_respond(member: &MemberView, age_ms_max: u64) -> bool {
+    let Some(silent_ms) = member.heartbeat_age_ms else { return false };
+    // The reported ages include the time since the report.
+    let received_ms = member.hears.values().min().map_or(0, |age| age.saturating_sub(silent_ms));
+    silent_ms.max(received_ms) <= age_ms_max
+        && member.facts.as_ref().is_some_and(|facts| facts.server_is_up() && facts.fault.is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use synapsedb_cluster::gossip::{Facts, MemberState};
+    use synapsedb_core::ids::Incarnation;
+
+    use super::*;
+
+    #[test]
+    fn a_member_is_awaited_only_while_it_sends_and_receives_heartbeats() {
+        for (silent_ms, received_ms, expected) in [
+            (50, &[100, 100][..], true),
+            (50, &[], true),
+            (50, &[100, 9_000], true),
+            (450, &[550, 550], true),
+            (50, &[900, 900], false),
+            (900, &[950, 950], false),
+        ] {
+            let member = MemberView {
+                state: MemberState::Alive,
+                incarnation: Incarnation::FIRST,
+                heartbeat_age_ms: Some(silent_ms),
+                facts: Some(Facts { postgres_ready: true, ..Facts::default() }),
+                hears: (1..=2).filter_map(NodeId::new).zip(received_ms.iter().copied()).collect(),
+                since_ms: 0,
+            };
+            assert_eq!(can_respond(&member, HEARTBEAT_AGE_MS_MAX), expected, "{member:?}");
+        }
+    }
 }
