@@ -4,13 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use synapsedb_pg::client::connect;
 use tokio::sync::watch;
 
 use super::{Config, Handle, Mode, OsUser};
 use crate::os::files::write_atomic;
 use crate::runtime::tasks::Shutdown;
+use crate::tls::authority::read_text;
 use crate::tls::clients::Files;
 
 /// How often the certificate, or the `pg_hba.conf` of an attached server, is checked.
@@ -35,9 +36,7 @@ pub(super) fn install_certificate(config: &Config, user: Option<&OsUser>) -> Res
     if !applies(config) {
         return Ok(false);
     }
-    let read = |file: &PathBuf| {
-        std::fs::read(file).with_context(|| format!("could not read {}", file.display()))
-    };
+    let read = |file: &PathBuf| read_text(file).map(String::into_bytes);
     let (certificate, key) = (config.tls.certificate.clone(), config.tls.key.clone());
     let (file, pem) = (certificate_file(config), [read(&certificate)?, read(&key)?].join(&b'\n'));
     if std::fs::read(&file).is_ok_and(|installed| installed == pem) {

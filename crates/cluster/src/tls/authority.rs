@@ -143,12 +143,29 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
     write_atomic(&key_file, key.serialize_pem().as_bytes(), PRIVATE)
 }
 
-/// Signs a certificate for `node` and writes it with its key, the CA certificate and the gossip key into `directory`,
-/// replacing existing files. `hosts` are additional names and addresses by which SQL clients reach the node;
-/// `localhost`, `127.0.0.1` and `::1` are always included.
+/// Checks a directory that the operator has chosen for [`create_ca`], which takes files without a CA key for the
+/// remains of an interrupted call.
 ///
 /// # Errors
-/// The CA cannot be read, a host is neither a name nor an address, or a file cannot be written.
+/// A trust file or a gossip key would be replaced.
+pub fn check_unused(directory: &Path) -> Result<()> {
+    for file in [CA_CERTIFICATE, GOSSIP_KEY].map(|name| directory.join(name)) {
+        ensure!(
+            !file.exists(),
+            "{} already exists, and replacing it could lock out nodes; nothing was changed. Specify an empty directory",
+            file.display()
+        );
+    }
+    Ok(())
+}
+
+/// Signs a certificate for `node` and writes it with its key into `directory`, replacing existing ones. The CA
+/// certificate and the gossip key are written only if they are missing. `hosts` are additional names and addresses by
+/// which SQL clients reach the node; `localhost`, `127.0.0.1` and `::1` are always included.
+///
+/// # Errors
+/// The CA cannot be read, `directory` belongs to another CA, a host is neither a name nor an address, or a file cannot
+/// be written.
 pub fn issue(
     ca_directory: &Path,
     directory: &Path,
@@ -191,26 +208,47 @@ pub fn issue_for(
 ) -> Result<()> {
     let ca_certificate = read_text(&ca_directory.join(CA_CERTIFICATE))?;
     let gossip_key = read_text(&ca_directory.join(GOSSIP_KEY))?;
-    let (key, certificate) =
-        Authority::read(ca_directory)?.issue(cluster_id, node, hosts, validity)?;
+    let authority = Authority::read(ca_directory)?;
+    let (key, certificate) = authority.issue(cluster_id, node, hosts, validity)?;
+    let (trust_file, gossip_file) = (directory.join(CA_CERTIFICATE), directory.join(GOSSIP_KEY));
+    if trust_file.exists() {
+        // During a CA rotation, a node trusts two CAs, and all nodes keep using the same gossip key.
+        let fingerprint = authority.certificate.fingerprint();
+        ensure!(
+            Certificate::read_all(&trust_file)?.iter().any(|ca| ca.fingerprint() == fingerprint),
+            "{} does not contain the CA of {}; nothing was changed. To replace the CA, first append its certificate \
+             to that file on every node; otherwise, specify another output directory",
+            trust_file.display(),
+            ca_directory.display()
+        );
+    } else if gossip_file.exists() {
+        ensure!(
+            read_text(&gossip_file)?.trim() == gossip_key.trim(),
+            "{} differs from the gossip key in {}; nothing was changed. Copy the cluster's gossip key to both \
+             directories, or specify another output directory",
+            gossip_file.display(),
+            ca_directory.display()
+        );
+    }
     make_dir(directory, 0o700)?;
-    // During a CA rotation, a node trusts two CAs, and all nodes keep using the same gossip key.
-    let trusted = std::fs::read_to_string(directory.join(CA_CERTIFICATE)).unwrap_or_default();
-    let is_trusted = ca_certificate.lines().all(|line| trusted.contains(line));
-    if !is_trusted || !directory.join(GOSSIP_KEY).exists() {
-        write_atomic(&directory.join(GOSSIP_KEY), gossip_key.as_bytes(), PRIVATE)?;
-        write_atomic(&directory.join(CA_CERTIFICATE), ca_certificate.as_bytes(), PUBLIC)?;
+    if !gossip_file.exists() {
+        write_atomic(&gossip_file, gossip_key.as_bytes(), PRIVATE)?;
+    }
+    if !trust_file.exists() {
+        write_atomic(&trust_file, ca_certificate.as_bytes(), PUBLIC)?;
     }
     write_atomic(&directory.join(NODE_KEY), key.as_bytes(), PRIVATE)?;
     write_atomic(&directory.join(NODE_CERTIFICATE), certificate.as_bytes(), PUBLIC)
 }
 
-/// Reads a file with a key or with certificates.
+/// Reads a file with a key or with certificates, and removes byte order marks.
 ///
 /// # Errors
-/// The file is unreadable.
+/// The file is unreadable, or has a format such as DER.
 pub fn read_text(file: &Path) -> Result<String> {
-    std::fs::read_to_string(file).with_context(|| format!("could not read {}", file.display()))
+    let bytes =
+        std::fs::read(file).with_context(|| format!("could not read {}", file.display()))?;
+    super::pem::decode(file, &bytes)
 }
 
 pub(super) fn read_key_pair(file: &Path) -> Result<KeyPair> {

@@ -63,9 +63,18 @@ impl CaDirectory {
         })
     }
 
-    /// Whether a key from another member can be stored without replacing one that only this host has.
-    pub fn accepts_key(&self) -> bool {
-        !self.0.join(CA_KEY).exists() || self.shared().is_some()
+    /// Checks that a key from another member can be stored without replacing one that only this host has.
+    ///
+    /// # Errors
+    /// The directory has a key that is not shared.
+    pub fn check_replaceable(&self) -> Result<()> {
+        let key = self.0.join(CA_KEY);
+        ensure!(
+            !key.exists() || self.shared().is_some(),
+            "cannot store the shared CA key: {} contains another key, which is unchanged. Move that file elsewhere",
+            key.display()
+        );
+        Ok(())
     }
 
     /// Stores the new key of a rotation.

@@ -43,7 +43,7 @@ impl Certificate {
     /// The file is unreadable or invalid.
     pub fn read_all(file: &Path) -> Result<Vec<Self>> {
         let failed = || format!("could not read {}", file.display());
-        let text = String::from_utf8_lossy(&std::fs::read(file).with_context(failed)?).into_owned();
+        let text = super::pem::decode(file, &std::fs::read(file).with_context(failed)?)?;
         let blocks = text.split_inclusive(PEM_END).filter(|block| block.ends_with(PEM_END));
         blocks.map(Self::from_pem).collect::<Result<Vec<_>>>().with_context(failed)
     }
@@ -60,6 +60,10 @@ impl Certificate {
     /// The certificate in PEM format, with any comments that preceded it.
     pub fn pem(&self) -> &str {
         &self.pem
+    }
+
+    pub(super) fn der(&self) -> CertificateDer<'static> {
+        self.der.clone()
     }
 
     /// The SHA-256 fingerprint, in hexadecimal.

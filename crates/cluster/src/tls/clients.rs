@@ -17,7 +17,7 @@ use synapsedb_pg::tls::x509_v1::{self, Signatures, Verifier};
 use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{ALPN, authorities, provider, read_certificates, read_file, read_key};
+use super::{ALPN, authorities, pem, provider, read_certificates, read_file, read_key};
 
 /// The files of the certificate that clients are presented, and of the CAs that client certificates must chain to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct LoadedCertificate {
     pub acceptor: TlsAcceptor,
     /// The hash of the server certificate (RFC 5929), which clients can use for channel binding.
     pub end_point: Option<Vec<u8>>,
-    /// When the certificate expires.
+    /// The earliest expiry of the certificate and its intermediate certificates.
     pub expires_at: SystemTime,
 }
 
@@ -78,12 +78,19 @@ impl Files {
                 "the certificate {file} has expired or is not valid yet ({valid:?})"
             ))?;
         }
-        let seconds = u64::try_from(valid.not_after.timestamp()).unwrap_or(0);
+        let issuers = chain[1..].iter().filter_map(|der| X509Certificate::from_der(der).ok());
+        let earliest = issuers
+            .map(|(_, issuer)| issuer.validity().not_after.timestamp())
+            .fold(valid.not_after.timestamp(), i64::min);
+        let seconds = u64::try_from(earliest).unwrap_or(0);
         let expires_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let end_point = tls_server_end_point(leaf);
         let key = read_key(&self.key)?;
         let (authority, revoked) = (self.authority.as_deref(), self.revoked.as_deref());
-        let acceptor = acceptor(chain, key, authority, revoked).with_context(|| {
+        let order = pem::check_order(&self.certificate, &chain);
+        let acceptor =
+            acceptor(chain, key, authority, revoked).map_err(|error| order.err().unwrap_or(error));
+        let acceptor = acceptor.with_context(|| {
             format!("could not use the certificate {file} with the key {}", self.key.display())
         })?;
         Ok(LoadedCertificate { acceptor, end_point, expires_at })

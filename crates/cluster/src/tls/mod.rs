@@ -5,7 +5,7 @@
 //! from the certificate, not from what the other side claims.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -27,9 +27,11 @@ mod ca_directory;
 mod certificate;
 mod cipher;
 pub mod clients;
+mod pem;
 mod refusal;
 mod renewal;
 mod rotation;
+mod server_trust;
 pub mod signing_request;
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,7 @@ pub use cipher::{Datagram, DatagramError, GossipCipher, NONCE_LEN, OVERHEAD_BYTE
 pub use refusal::Refusal;
 pub use renewal::{add_host, renew_and_load, renewal};
 pub use rotation::complete_phase;
+pub use server_trust::TrustChange;
 pub use synapsedb_pg::tls::ALPN;
 
 /// Loading a certificate that expires within this time logs a warning.
@@ -110,6 +113,8 @@ struct Source {
     identity: Identity,
     /// Prevents an earlier reload from overwriting a later one.
     reloading: parking_lot::Mutex<()>,
+    /// See [`Handle::retain_host`].
+    host: OnceLock<ServerName<'static>>,
 }
 
 /// The TLS configuration loaded from the current certificate files.
@@ -118,9 +123,17 @@ struct TlsState {
     connector: TlsConnector,
     http_acceptor: TlsAcceptor,
     authorities: Arc<RootCertStore>,
+    certificate: CertificateDer<'static>,
     expires_at: SystemTime,
     /// Whether other agents accept the certificate from a client. A single node works without that.
     permits_client_auth: bool,
+}
+
+impl TlsState {
+    fn covers(&self, host: &ServerName<'_>) -> bool {
+        rustls::server::ParsedCertificate::try_from(&self.certificate)
+            .is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, host).is_ok())
+    }
 }
 
 impl std::fmt::Debug for Handle {
@@ -139,12 +152,17 @@ pub fn load(config: &Config, identity: &Identity) -> Result<Handle> {
     if !state.permits_client_auth {
         tracing::warn!("{}", lacks_client_auth(&config.certificate));
     }
-    let reloading = parking_lot::Mutex::default();
+    let (reloading, host) = (parking_lot::Mutex::default(), OnceLock::new());
     Ok(Handle {
         cluster_id: identity.cluster_id,
         authorities: Arc::new(ArcSwap::new(Arc::clone(&state.authorities))),
         current: Arc::new(ArcSwap::from_pointee(state)),
-        source: Arc::new(Source { config: config.clone(), identity: identity.clone(), reloading }),
+        source: Arc::new(Source {
+            config: config.clone(),
+            identity: identity.clone(),
+            reloading,
+            host,
+        }),
         cipher: GossipCipher::new(identity.cluster_id, &read_gossip_key(&config.gossip_key)?),
     })
 }
@@ -154,6 +172,7 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
     let key = read_key(&config.key)?;
     let roots = authorities(&config.ca)?;
     let expires_at = check_own_certificate(config, identity, &chain, &roots)?;
+    let certificate = chain[0].clone();
 
     let key_error = || {
         format!(
@@ -191,6 +210,7 @@ fn read(config: &Config, identity: &Identity) -> Result<TlsState> {
         connector: TlsConnector::from(Arc::new(outgoing)),
         http_acceptor: TlsAcceptor::from(Arc::new(http)),
         authorities: roots,
+        certificate,
         expires_at,
         permits_client_auth,
     })
@@ -237,6 +257,13 @@ impl Handle {
         Arc::clone(&self.authorities)
     }
 
+    /// Makes reloads reject a certificate that no longer covers `host`, at which commands reach this agent.
+    pub fn retain_host(&self, host: &str) {
+        if let Ok(host) = ServerName::try_from(host.to_owned()) {
+            self.source.host.get_or_init(|| host);
+        }
+    }
+
     /// Reads the files again, for new connections. Blocks.
     ///
     /// # Errors
@@ -248,6 +275,15 @@ impl Handle {
             state.permits_client_auth || !self.current.load().permits_client_auth,
             lacks_client_auth(&self.source.config.certificate)
         );
+        if let Some(host) = self.source.host.get() {
+            ensure!(
+                state.covers(host) || !self.current.load().covers(host),
+                "the certificate {} lacks the subject alternative name {host}, which is the node's address; obtain \
+                 one with that name, for example with `synapsedb cert issue --host {host}`",
+                self.source.config.certificate.display(),
+                host = host.to_str()
+            );
+        }
         self.authorities.store(Arc::clone(&state.authorities));
         self.current.store(Arc::new(state));
         Ok(())
@@ -336,7 +372,8 @@ fn check_own_certificate(
     let file = config.certificate.display();
     let leaf = chain.first().with_context(|| format!("{file} contains no certificate"))?;
     let named = name_in_certificate(leaf)
-        .with_context(|| format!("the certificate {file} is not usable for an agent"))?;
+        .with_context(|| format!("the certificate {file} is not usable for an agent"))
+        .map_err(|error| pem::check_order(&config.certificate, chain).err().unwrap_or(error))?;
     ensure!(
         named.cluster_id == identity.cluster_id,
         "the certificate {file} belongs to cluster {}, but this node belongs to cluster {}; issue a certificate with \
@@ -401,12 +438,10 @@ fn trust(file: &Path, authority: Vec<CertificateDer<'static>>) -> Result<Arc<Roo
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>> {
-    std::fs::read(file).with_context(|| {
-        format!(
-            "could not read {}; section `tls` of the configuration specifies the files to use",
-            file.display()
-        )
-    })
+    let bytes = std::fs::read(file).with_context(|| {
+        format!("could not read {}; check the configured path and the permissions", file.display())
+    })?;
+    Ok(pem::decode(file, &bytes)?.into_bytes())
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {

@@ -22,6 +22,13 @@ const VALID_DAYS: u32 = 365;
 /// The contents of the trust file, the certificate and the key.
 type Contents = [Option<Vec<u8>>; 3];
 
+/// The contents that are in use, and those that the last reload has rejected.
+#[derive(Default)]
+struct SeenFiles {
+    loaded: Contents,
+    rejected: Option<Contents>,
+}
+
 /// Creates the component.
 pub fn renewal(handle: &Handle, directory: CaDirectory) -> Component<()> {
     let (warned, loaded) = (handle.clone(), contents(&handle.source.config));
@@ -75,32 +82,35 @@ fn warnings(handle: &Handle) -> Vec<String> {
     )]
 }
 
-async fn run(handle: Handle, directory: CaDirectory, mut loaded: Contents) {
+async fn run(handle: Handle, directory: CaDirectory, loaded: Contents) {
+    let mut seen = SeenFiles { loaded, rejected: None };
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let (handle, directory) = (handle.clone(), directory.clone());
         let check = move || {
             renew_if_due(&handle.source.config, &directory);
-            reload_if_changed(&handle, loaded)
+            reload_if_changed(&handle, seen)
         };
-        loaded = tokio::task::spawn_blocking(check).await.unwrap_or_default();
+        seen = tokio::task::spawn_blocking(check).await.unwrap_or_default();
     }
 }
 
-/// Returns the contents that are in use afterwards.
-fn reload_if_changed(handle: &Handle, loaded: Contents) -> Contents {
+/// A failed reload is repeated at every check, but logged only once for the same contents.
+fn reload_if_changed(handle: &Handle, seen: SeenFiles) -> SeenFiles {
     let current = contents(&handle.source.config);
-    if current != loaded {
+    if current != seen.loaded {
         // Files that are being replaced match again at the next check.
         if let Err(error) = handle.reload() {
-            tracing::warn!(
-                "could not reload the changed certificates; the previous ones remain in use: {error:#}"
-            );
-            return loaded;
+            if seen.rejected.as_ref() != Some(&current) {
+                tracing::warn!(
+                    "could not reload the changed certificates; the previous ones remain in use: {error:#}"
+                );
+            }
+            return SeenFiles { rejected: Some(current), ..seen };
         }
         tracing::info!("reloaded the certificates");
     }
-    current
+    SeenFiles { loaded: current, rejected: None }
 }
 
 fn contents(config: &Config) -> Contents {

@@ -183,6 +183,107 @@ fn a_reload_rejects_a_certificate_without_client_authentication() {
 }
 
 #[test]
+fn a_reload_rejects_a_certificate_that_drops_the_registered_host() {
+    for (host, was_covered) in [("10.0.0.7", true), ("other.example", false)] {
+        let root = tempfile::tempdir().unwrap();
+        let (config, identity, directory) = expired_node(root.path());
+        let handle = renew_and_load(&config, &identity, &directory).unwrap();
+        handle.retain_host(host);
+        issue(&directory.0, &root.path().join("tls"), identity.cluster_id, 1);
+        let reloaded = handle.reload();
+        assert_eq!(reloaded.is_err_and(|error| error.to_string().contains(host)), was_covered);
+        add_host(&config, &directory, host).unwrap();
+        handle.reload().unwrap();
+    }
+}
+
+#[test]
+fn another_ca_never_replaces_the_trust_file_or_the_gossip_key() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, _) = expired_node(root.path());
+    let (other, out) = (root.path().join("other"), root.path().join("tls"));
+    authority::check_unused(&out).unwrap_err();
+    authority::check_unused(&other).unwrap();
+    authority::create_ca(&other, "test", identity.cluster_id).unwrap();
+    let attempt = || authority::issue(&other, &out, identity.cluster_id, node(1), &[], 30);
+    let before = contents(&config);
+    assert!(attempt().unwrap_err().to_string().contains("does not contain the CA"));
+    assert_eq!(contents(&config), before);
+    std::fs::remove_file(&config.ca).unwrap();
+    assert!(attempt().unwrap_err().to_string().contains("differs from the gossip key"));
+
+    let both = before[2].clone() + &authority::read_text(&other.join("ca.crt")).unwrap();
+    std::fs::write(&config.ca, &both).unwrap();
+    attempt().unwrap();
+    assert_eq!(contents(&config)[3], before[3]);
+    std::fs::remove_file(&config.gossip_key).unwrap();
+    attempt().unwrap();
+    assert_eq!(contents(&config)[2], both);
+}
+
+#[test]
+fn byte_order_marks_are_ignored_in_all_files() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    let mark = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let (ca, ca_key) = (directory.0.join("ca.crt"), directory.0.join("ca.key"));
+    for file in [&config.certificate, &config.key, &config.ca, &config.gossip_key, &ca, &ca_key] {
+        std::fs::write(file, mark(&std::fs::read_to_string(file).unwrap())).unwrap();
+    }
+    let external = authority::Authority::generate("test", Uuid::new_v4()).unwrap().certificate;
+    std::fs::write(&config.ca, mark(external.pem()) + &contents(&config)[2]).unwrap();
+    renew_and_load(&config, &identity, &directory).unwrap();
+    assert_eq!(authorities(&config.ca).unwrap().len(), 2);
+
+    let file = root.path().join("signed.crt");
+    std::fs::write(&file, mark(&contents(&config)[0])).unwrap();
+    signing_request::install(&config, &identity, "db.example", &file).unwrap();
+    assert!(contents(&config)[0].starts_with("-----BEGIN"));
+}
+
+#[test]
+fn errors_identify_other_formats_and_a_reversed_chain() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    renew_and_load(&config, &identity, &directory).unwrap();
+    let [certificate, _, ca, _] = contents(&config);
+    let der = CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap().to_vec();
+    let pkcs7 =
+        |label| format!("-----BEGIN {label}-----\nMAsGCSqGSIb3DQEHAg==\n-----END {label}-----\n");
+    let file = root.path().join("signed.crt");
+    for (bytes, expected) in [
+        (der, "openssl x509 -inform der"),
+        (b"\x30\x0b\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02".to_vec(), "pkcs7 -inform der"),
+        (pkcs7("PKCS7").into_bytes(), "pkcs7 -print_certs"),
+        (pkcs7("CERTIFICATE").into_bytes(), "pkcs7 -print_certs"),
+        (b"\xff\xfe-\0-\0".to_vec(), "UTF-16"),
+        ((ca + &certificate).into_bytes(), "wrong order"),
+    ] {
+        std::fs::write(&file, bytes).unwrap();
+        let (certificate, key) = (file.clone(), config.key.clone());
+        let endpoint = clients::Files { certificate, key, authority: None, revoked: None };
+        let installed = signing_request::install(&config, &identity, "db.example", &file);
+        for result in [installed, endpoint.load().map(drop)] {
+            let text = format!("{:#}", result.unwrap_err());
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+    assert_eq!(contents(&config)[0], certificate);
+}
+
+#[test]
+fn an_endpoint_certificate_expires_with_the_earliest_certificate_of_its_chain() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, identity, directory) = expired_node(root.path());
+    let expired = contents(&config)[0].clone();
+    renew_and_load(&config, &identity, &directory).unwrap();
+    std::fs::write(&config.certificate, contents(&config)[0].clone() + &expired).unwrap();
+    let Config { certificate, key, .. } = config;
+    let files = clients::Files { certificate, key, authority: None, revoked: None };
+    assert!(files.load().unwrap().expires_at < SystemTime::now());
+}
+
+#[test]
 fn rotation_survives_a_crash_between_certificate_and_key_and_retains_external_cas() {
     let root = tempfile::tempdir().unwrap();
     let (config, identity, directory) = expired_node(root.path());
@@ -205,6 +306,67 @@ fn rotation_survives_a_crash_between_certificate_and_key_and_retains_external_ca
     complete(Phase::Retire);
     assert_eq!(contents(&config)[2], [external.pem(), new.certificate.pem()].concat());
     assert_eq!(directory.shared().unwrap().key_pem(), new.key_pem());
+}
+
+/// Checks a listener that presents the certificate in `files`.
+async fn check_server(change: &TrustChange, files: &Config) -> Result<()> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let Config { certificate, key, .. } = files.clone();
+    let files = clients::Files { certificate, key, authority: None, revoked: None };
+    let acceptor = files.load().unwrap().acceptor;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let server = tokio::spawn(async move {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u64().await.unwrap();
+            stream.write_u8(b'S').await.unwrap();
+            let _ = acceptor.accept(stream).await;
+        }
+    });
+    let checked = change.check_server(&address).await;
+    server.abort();
+    checked
+}
+
+#[tokio::test]
+async fn only_a_server_certificate_from_the_old_ca_delays_a_rotation() {
+    let (root, cluster_id) = (tempfile::tempdir().unwrap(), Uuid::new_v4());
+    let create = |name: &str, cluster_id| {
+        let (ca, out) = (root.path().join(name).join("ca"), root.path().join(name).join("tls"));
+        authority::create_ca(&ca, "test", cluster_id).unwrap();
+        issue(&ca, &out, cluster_id, 1);
+        Config::in_directory(&out)
+    };
+    let [old, new] = ["old", "new"].map(|name| create(name, cluster_id));
+    let [external, untrusted] = ["external", "untrusted"].map(|name| create(name, Uuid::new_v4()));
+    let file = root.path().join("trusted.crt");
+    let trusted = [&old, &external, &new].map(|files| Certificate::read(&files.ca).unwrap());
+    std::fs::write(&file, trusted.iter().map(Certificate::pem).collect::<String>()).unwrap();
+    let change = TrustChange::read(&file, cluster_id, &trusted[2]).unwrap();
+    let error = check_server(&change, &old).await.unwrap_err().to_string();
+    assert!(error.contains("has a certificate from the old CA"), "{error}");
+    for files in [new, external, untrusted] {
+        check_server(&change, &files).await.unwrap();
+    }
+}
+
+#[test]
+fn an_unshared_key_is_named_as_the_obstacle_to_a_shared_key() {
+    let root = tempfile::tempdir().unwrap();
+    let (_, _, directory) = expired_node(root.path());
+    crate::os::files::remove(&directory.0.join("shared")).unwrap();
+    let error = directory.check_replaceable().unwrap_err().to_string();
+    assert!(error.contains("ca/ca.key"), "{error}");
+    directory.share().unwrap();
+    directory.check_replaceable().unwrap();
+}
+
+#[test]
+fn a_missing_endpoint_key_is_not_attributed_to_section_tls() {
+    let root = tempfile::tempdir().unwrap();
+    let error = read_key(&root.path().join("endpoint.key")).unwrap_err().to_string();
+    assert!(error.contains("endpoint.key") && !error.contains("section"), "{error}");
 }
 
 #[test]

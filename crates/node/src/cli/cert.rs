@@ -115,7 +115,8 @@ pub(super) fn run(command: &Command) -> Result<ExitCode> {
         }
         Command::Ca { out, name, cluster_id } => {
             let cluster_id = cluster_id.unwrap_or_else(Uuid::new_v4);
-            authority::create_ca(out, name, cluster_id)
+            authority::check_unused(out)
+                .and_then(|()| authority::create_ca(out, name, cluster_id))
                 .context("could not create the certificate authority")?;
             print_line(format_args!(
                 "{}: the certificate authority of cluster {cluster_id}",

@@ -28,7 +28,7 @@ async fn any_member_adds_hosts_after_the_first_host_is_lost() {
     create_without_sharing(&hosts).await;
     // An unused token of an earlier release.
     fs::write(hosts.data(1).join("ca/given-4"), "elsewhere\n").unwrap();
-    fails(&hosts, 2, &["cert", "share"], "a member that has the CA key").await;
+    fails(&hosts, 2, &["cert", "share"], "copy its directory DATA/ca to a member").await;
     hosts.run(1, &["cert", "share"]).await;
     assert!(read(&hosts.data(1).join("audit.log")).contains("command=\"cert share\""));
     assert_eq!(hosts.log(2).matches("ca key received").count(), 1);
@@ -96,6 +96,8 @@ async fn rotation_replaces_a_lost_ca_key() {
     hosts.run(2, &["cert", "rotate"]).await;
     fs::write(&outdated, token(&hosts, 2, 5).await).unwrap();
     hosts.join(4, 2, &[]).await;
+    // The new member does not fetch the old key.
+    fails(&hosts, 2, &["cert", "share"], "cert rotate --finish").await;
     hosts.run(4, &["cert", "rotate", "--finish"]).await;
     fails(&hosts, 5, &["node", "join", "--token", text(&outdated)], "has been rotated").await;
     assert_eq!(hosts.server(4).value("select count(*) from item").await, "100");
@@ -320,10 +322,17 @@ async fn status_warns_before_an_intermediate_ca_expires() {
     ca.not_after = (SystemTime::now() + 5 * DAY).into();
     let intermediate = ca.signed_by(&key, &company).unwrap().pem();
     let chain = reissue(&tls, &Issuer::new(ca, key), 2100) + &intermediate;
+    let endpoint = tls.join("endpoint.crt");
+    fs::write(&endpoint, &chain).unwrap();
+    cluster.node(1).configure("router.tls_cert_file", text(&endpoint));
+    cluster.node(1).configure("router.tls_key_file", text(&tls.join("node.key")));
     fs::write(tls.join("node.crt"), chain).unwrap();
     fs::write(tls.join("ca.crt"), root).unwrap();
     cluster.start().await;
     says(&cluster, &["status"], "node 1: an intermediate certificate in").await;
+    for file in ["node.crt", "endpoint.crt"] {
+        says(&cluster, &["status"], &format!("{file} has expired or expires within")).await;
+    }
 }
 
 /// Writes a file as a process of the host sees it.

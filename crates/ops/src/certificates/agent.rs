@@ -15,6 +15,7 @@ use synapsedb_core::certificates::{CertificateStatus, Phase, Statuses};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::state::Level;
 
+use super::servers::ServerVerification;
 use crate::config::AgentConfig;
 
 const STATUS: &str = "certificates.status";
@@ -27,6 +28,9 @@ pub(super) struct Agent {
     pub(super) files: tls::Config,
     pub(super) directory: CaDirectory,
     pub(super) endpoint_certificate: Option<Files>,
+    pub(super) server_verification: ServerVerification,
+    /// The new CA of a rotation, and the phase for which the files have been changed.
+    pub(super) applied: Mutex<Option<(String, Phase)>>,
     /// See [`CertificateStatus::completed`].
     pub(super) completed: Mutex<Option<(String, Phase)>>,
     /// See [`CertificateStatus::error`].
@@ -46,6 +50,8 @@ impl Agent {
             endpoint_certificate: config.router.endpoint_certificate().map(|(certificate, key)| {
                 Files { certificate, key, authority: None, revoked: None }
             }),
+            server_verification: ServerVerification::new(config),
+            applied: Mutex::default(),
             completed: Mutex::default(),
             error: Mutex::default(),
             warnings: Mutex::default(),

@@ -7,6 +7,7 @@ use serde_json::json;
 use synapsedb_cluster::raft::api::ChangeBody;
 use synapsedb_cluster::tls::authority::Authority;
 use synapsedb_core::certificates::{Phase, Step};
+use synapsedb_core::ids::NodeId;
 
 use super::api::{CertificatesBody, RotateBody};
 use crate::client::agents::Agents;
@@ -16,6 +17,8 @@ use crate::layout::{self, Cluster, Node};
 
 /// How often a step is proposed before the command fails.
 const ATTEMPTS_MAX: u32 = 5;
+/// How long a join waits for the CA key.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where [`rotate`] has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,19 +40,34 @@ pub fn status(cluster: &Cluster) -> Result<CertificatesBody> {
 /// Permits the members to fetch the CA key from this host, and waits until all have it.
 ///
 /// # Errors
-/// This host lacks the key, a member runs an earlier release, or the timeout expires.
+/// This host lacks the key or a node, a rotation is in progress, a member runs an earlier release, or the timeout
+/// expires.
 pub fn share(cluster: &Cluster, timeout: Duration, progress: &mut dyn Progress) -> Result<()> {
     let (agents, directory) = (Agents::new(cluster), cluster.ca_dir());
-    let hint = "nothing was changed. Run this command on a member that has the CA key (see `synapsedb cert status`), \
-                or replace a lost key with `synapsedb cert rotate`";
+    let hint = "nothing was changed. Run this command on a member that has the CA key (see `synapsedb cert status`). \
+                If only a host without a node has the key, first copy its directory DATA/ca to a member. Replace a \
+                lost key with `synapsedb cert rotate`";
     let authority = match Authority::read(&directory.0) {
         Ok(authority) => authority,
         Err(error) => bail!("{error:#}; {hint}"),
     };
-    ensure!(!cluster.here().is_empty(), "no node of the cluster is on this host; {hint}");
-    let fingerprint = authority.certificate.fingerprint();
     ensure!(
-        status(cluster)?.nodes.values().any(|node| node.ca == fingerprint),
+        !cluster.here().is_empty(),
+        "cannot share the CA key: no node of the cluster is on this host. Nothing was changed. Copy {} to the same \
+         path on a member, preserving owners and modes, and run this command there",
+        directory.0.display()
+    );
+    let (fingerprint, current) = (authority.certificate.fingerprint(), status(cluster)?);
+    // Members do not fetch the old key during a rotation.
+    ensure!(
+        current.rotation.is_none()
+            || current.unreachable.is_empty()
+                && current.nodes.values().all(|node| node.has_ca_key()),
+        "cannot share the CA key while the CA is being rotated. Nothing was changed. Run `synapsedb cert rotate \
+         --finish`, which gives all members the key of the new CA"
+    );
+    ensure!(
+        current.nodes.values().any(|node| node.ca == fingerprint),
         "the cluster does not use the CA in {}; {hint}",
         directory.0.display()
     );
@@ -68,6 +86,26 @@ pub fn share(cluster: &Cluster, timeout: Duration, progress: &mut dyn Progress) 
         Ok(())
     });
     shared.context("the CA key is shared, but some members have yet to fetch it")
+}
+
+/// Waits until a new member has fetched the CA key, if another member offers it. A join succeeds without the key too.
+pub(crate) fn await_shared_key(cluster: &Cluster, node: NodeId, progress: &mut dyn Progress) {
+    let fetched = Agents::new(cluster).wait(progress, "Fetching the CA key", FETCH_TIMEOUT, |_| {
+        // Agents of earlier releases share no key, and a rotation distributes its own.
+        let Some(body) = status(cluster).ok().filter(|body| body.rotation.is_none()) else {
+            return Ok(());
+        };
+        let Some(own) = body.nodes.get(&node) else { return Ok(()) };
+        let is_offered = body.nodes.values().any(|other| other.shares_key && other.ca == own.ca);
+        let reason = own.error.as_deref().unwrap_or("the agent keeps trying");
+        ensure!(own.has_ca_key() || !is_offered, "{reason}");
+        Ok(())
+    });
+    if let Err(error) = fetched {
+        progress.warn(&format!(
+            "node {node} does not have the CA key yet: {error:#}; see `synapsedb cert status`"
+        ));
+    }
 }
 
 /// Begins or resumes a rotation of the CA, and continues it up to `goal`. `timeout` limits each phase.
@@ -145,8 +183,8 @@ fn await_members<'c>(
     });
     if let Err(error) = waited {
         bail!(
-            "could not rotate the CA: {error:#}. The cluster remains available. Start the node, or remove it with \
-             `synapsedb node part`, then repeat this command"
+            "could not rotate the CA: {error:#}. The cluster remains available. Correct the problem, or remove the \
+             node with `synapsedb node part`, then repeat this command"
         );
     }
     ready.context(api::NO_AGENT_RESPONDS)

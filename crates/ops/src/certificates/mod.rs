@@ -3,11 +3,12 @@
 //! **Runs on:** every node. **Invariant:** a CA key leaves a host only over mutual TLS, to an active member, and only
 //! if it is marked as shared or was generated for a rotation.
 //!
-//! **Layers:** `agent` ← `api` · `task` ← `commands`
+//! **Layers:** `servers` ← `agent` ← `api` · `task` ← `commands`
 
 mod agent;
 mod api;
 mod commands;
+mod servers;
 mod task;
 
 use synapsedb_cluster::component::{Component, Port};
@@ -15,6 +16,7 @@ use synapsedb_cluster::handles::ClusterHandles;
 use utoipa::OpenApi as _;
 
 pub use api::CertificatesBody;
+pub(crate) use commands::await_shared_key;
 pub use commands::{RotationProgress, rotate, share, status};
 
 use crate::config::AgentConfig;

@@ -1,12 +1,13 @@
 //! Fetches the shared CA key, completes the phases of a rotation on this node, and warns of expiring or unusable
 //! certificates.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use synapsedb_cluster::audit::Entry;
-use synapsedb_cluster::tls::{self, Certificate};
+use synapsedb_cluster::tls::{self, Certificate, TrustChange};
 use synapsedb_core::certificates::{Phase, Rotation};
 use synapsedb_core::state::ClusterState;
 
@@ -58,9 +59,15 @@ async fn fetch_shared_key(agent: &Arc<Agent>) -> Result<bool> {
     let missing = agent.blocking(|agent| {
         let ca = agent.files.issuing_ca()?;
         let installed = agent.directory.issuer_of(&agent.files.certificate).is_ok();
-        Ok((!installed && agent.directory.accepts_key()).then_some(ca))
+        Ok((!installed).then(|| (ca, agent.directory.check_replaceable())))
     });
-    let Some(ca) = missing.await? else { return Ok(true) };
+    let Some((ca, replaceable)) = missing.await? else { return Ok(true) };
+    if let Err(obstacle) = replaceable {
+        // An unused key is harmless while no member offers the right one, as with an external CA.
+        let mut statuses = agent.statuses().await.into_values().flatten();
+        let is_offered = statuses.any(|status| status.shares_key && status.ca == ca.fingerprint());
+        return if is_offered { Err(obstacle) } else { Ok(false) };
+    }
     let Some(authority) = agent.fetch_key(&ca).await else { return Ok(false) };
     let cluster_id = agent.cluster.identity.cluster_id;
     agent
@@ -70,11 +77,39 @@ async fn fetch_shared_key(agent: &Arc<Agent>) -> Result<bool> {
 }
 
 async fn complete(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
-    let (phase, cluster_id) = (rotation.phase, agent.cluster.identity.cluster_id);
-    let completed = Some((rotation.fingerprint.clone(), phase));
+    let completed = Some((rotation.fingerprint.clone(), rotation.phase));
     if *agent.completed.lock() == completed {
         return Ok(());
     }
+    if *agent.applied.lock() != completed {
+        change_files(agent, rotation).await?;
+        agent.applied.lock().clone_from(&completed);
+    }
+    if rotation.phase != Phase::Retire {
+        check_servers(agent, rotation).await?;
+    }
+    *agent.completed.lock() = completed;
+    Ok(())
+}
+
+/// Fails if the next phase would prevent this node from verifying a server.
+async fn check_servers(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
+    let new = Certificate::from_pem(&rotation.certificate)?;
+    let servers = agent.blocking(move |agent| {
+        let (identity, state) = (&agent.cluster.identity, agent.cluster.raft.state());
+        let servers = agent.server_verification.affected_servers(&state, identity.node)?;
+        let read = |file: &Path| TrustChange::read(file, identity.cluster_id, &new);
+        servers.into_iter().map(|(address, file)| Ok((address, read(&file)?))).collect()
+    });
+    let servers: Vec<(String, TrustChange)> = servers.await?;
+    for (address, change) in servers.into_iter().filter(|_| rotation.phase == Phase::Reissue) {
+        change.check_server(&address).await?;
+    }
+    Ok(())
+}
+
+async fn change_files(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
+    let (phase, cluster_id) = (rotation.phase, agent.cluster.identity.cluster_id);
     let ca = Certificate::from_pem(&rotation.certificate)?;
     let wanted = ca.clone();
     let stored = agent.blocking(move |agent| Ok(agent.directory.find(&wanted))).await?;
@@ -97,7 +132,6 @@ async fn complete(agent: &Arc<Agent>, rotation: &Rotation) -> Result<()> {
     if phase == Phase::Reissue {
         tokio::time::sleep(RELOAD_TIME).await;
     }
-    *agent.completed.lock() = completed;
     Ok(())
 }
 
@@ -109,13 +143,9 @@ fn warnings(agent: &Agent) -> Vec<String> {
              before the agent restarts"
         ));
     }
-    let chain = Certificate::read_all(&agent.files.certificate).unwrap_or_default();
-    if chain.iter().skip(1).any(|ca| ca.days_left() < WARNING_DAYS) {
-        warnings.push(format!(
-            "an intermediate certificate in {} has expired or expires within {WARNING_DAYS} days: replace the file",
-            agent.files.certificate.display()
-        ));
-    }
+    let endpoint = agent.endpoint_certificate.iter().map(|files| &files.certificate);
+    let chains = [&agent.files.certificate].into_iter().chain(endpoint);
+    warnings.extend(chains.filter_map(|file| intermediate_warning(file)));
     if agent.files.issuing_ca().is_ok_and(|ca| ca.days_left() < WARNING_DAYS) {
         warnings.push(format!(
             "the CA has expired or expires within {WARNING_DAYS} days: replace it; see `synapsedb doctor`"
@@ -133,6 +163,16 @@ fn warnings(agent: &Agent) -> Vec<String> {
         ));
     }
     warnings
+}
+
+fn intermediate_warning(file: &Path) -> Option<String> {
+    let chain = Certificate::read_all(file).ok()?;
+    chain.iter().skip(1).any(|ca| ca.days_left() < WARNING_DAYS).then(|| {
+        format!(
+            "an intermediate certificate in {} has expired or expires within {WARNING_DAYS} days: replace the file",
+            file.display()
+        )
+    })
 }
 
 /// Loads the node's files, unless they are known to be usable.

@@ -183,7 +183,8 @@ impl Trust {
             files.push(section.ca);
         }
         let usable = files.iter().filter(|file| tls::authorities(file).is_ok());
-        Self { tls_required, roots: usable.filter_map(|file| std::fs::read(file).ok()).collect() }
+        let roots = usable.filter_map(|file| tls::authority::read_text(file).ok());
+        Self { tls_required, roots: roots.map(String::into_bytes).collect() }
     }
 }
 

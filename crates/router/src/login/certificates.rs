@@ -20,8 +20,8 @@ pub(crate) struct Certificates {
     now: RwLock<Arc<LoadedCertificate>>,
     /// The state of the files when they were last read.
     read: RwLock<Vec<Stamp>>,
-    /// Whether `files` have never been usable.
-    uses_fallback: AtomicBool,
+    /// Whether the last attempt to load `files` has failed.
+    has_failed: AtomicBool,
     expires: Gauge,
     reloads: Counter,
     failures: Counter,
@@ -39,7 +39,7 @@ impl Certificates {
         };
         let read = RwLock::new(files.stamps());
         let loaded = files.load_at_startup();
-        let uses_fallback = AtomicBool::new(loaded.is_err());
+        let has_failed = AtomicBool::new(loaded.is_err());
         let loaded = match (loaded, fallback) {
             (Err(error), Some(fallback)) => fallback.load_at_startup().inspect(|_| {
                 tracing::error!(
@@ -54,7 +54,7 @@ impl Certificates {
         let name = "synapsedb_router_certificate_expires_timestamp_seconds";
         registry.register(
             name,
-            "Expiry time of the certificate that is presented to clients",
+            "Earliest expiry time in the certificate chain that is presented to clients",
             expires.clone(),
         );
         let name = "synapsedb_router_certificate_reloads";
@@ -62,7 +62,7 @@ impl Certificates {
         let name = "synapsedb_router_certificate_reload_failures";
         let help = "Failed reloads of changed certificate files";
         registry.register(name, help, failures.clone());
-        let certificates = Self { files, now, read, uses_fallback, expires, reloads, failures };
+        let certificates = Self { files, now, read, has_failed, expires, reloads, failures };
         certificates.tell_expiry();
         Ok(certificates)
     }
@@ -91,17 +91,21 @@ impl Certificates {
     fn look(&self) {
         let stamps = self.files.stamps();
         let is_unchanged = *self.read.read() == stamps;
-        // Corrected permissions do not change the stamps.
-        if is_unchanged && !self.uses_fallback.load(Ordering::Relaxed) {
+        // The cause of a failure, such as permissions or a future validity period, can end without a new stamp.
+        if is_unchanged && !self.has_failed.load(Ordering::Relaxed) {
             return;
         }
+        let loaded = self.files.load();
         // Files that change while they are read are reread at the next check.
+        if self.files.stamps() != stamps {
+            return;
+        }
         *self.read.write() = stamps;
+        self.has_failed.store(loaded.is_err(), Ordering::Relaxed);
         let file = self.files.certificate.display();
-        match self.files.load() {
+        match loaded {
             Ok(served) => {
                 *self.now.write() = Arc::new(served);
-                self.uses_fallback.store(false, Ordering::Relaxed);
                 self.reloads.inc();
                 self.tell_expiry();
                 tracing::info!("router: reloaded the certificate from {file} for new connections");
@@ -114,6 +118,35 @@ impl Certificates {
                      {error:#}"
                 );
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_failed_reload_is_counted_once_and_repeated_until_it_succeeds() {
+        let dir = tempfile::tempdir().unwrap();
+        let (certificate, key) = (dir.path().join("db.crt"), dir.path().join("db.key"));
+        let pair = rcgen::generate_simple_self_signed(["db.example".to_owned()]).unwrap();
+        let pem = pair.cert.pem();
+        std::fs::write(&certificate, &pem).unwrap();
+        std::fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
+        let files = Files { certificate, key, authority: None, revoked: None };
+        let certificates =
+            Certificates::load(files.clone(), &Config::default(), &mut Registry::default())
+                .unwrap();
+        // Both contents have the same stamp, as a file has before and after `chown`.
+        for (contents, reloads) in [(" ".repeat(pem.len()), 0), (pem, 1)] {
+            std::fs::write(&files.certificate, contents).unwrap();
+            let file = std::fs::File::open(&files.certificate).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            certificates.look();
+            certificates.look();
+            assert_eq!((certificates.failures.get(), certificates.reloads.get()), (1, reloads));
         }
     }
 }
