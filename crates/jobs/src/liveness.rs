@@ -23,8 +23,9 @@ impl Liveness {
     /// Classifies the nodes. It must be called regularly to notice that a server stays down.
     pub fn observe(&mut self, view: &View) -> Availability {
         let mut nodes = Availability::default();
+        let age_ms_max = view.age_limit_ms(HEARTBEAT_AGE_MS_MAX);
         for (&node, seen) in &view.members {
-            let is_recent = seen.heartbeat_age_ms.is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX);
+            let is_recent = seen.heartbeat_age_ms.is_some_and(|age| age <= age_ms_max);
             if is_recent && seen.facts.as_ref().is_some_and(Facts::server_is_up) {
                 self.down_since.remove(&node);
                 nodes.running.insert(node);

@@ -174,7 +174,10 @@ async fn accept(
 /// There is no response if the member is down or runs an earlier release. Its replicated reservations apply then.
 async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Response> {
     let is_healthy = |age_ms_max: u64| {
-        node.gossip.view().members.get(&member).is_some_and(|view| can_respond(view, age_ms_max))
+        let view = node.gossip.view();
+        view.members
+            .get(&member)
+            .is_some_and(|seen| can_respond(seen, view.age_limit_ms(age_ms_max)))
     };
     let failure = async {
         let mut age_ms_max = HEARTBEAT_AGE_MS_MAX;
@@ -200,8 +203,8 @@ async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Respon
 /// A member that can send but not receive would never get the request.
 fn can_respond(member: &MemberView, age_ms_max: u64) -> bool {
     let Some(silent_ms) = member.heartbeat_age_ms else { return false };
-    // The reported ages include the time since the report.
-    let received_ms = member.hears.values().min().map_or(0, |age| age.saturating_sub(silent_ms));
+    let received_ms =
+        member.hears.keys().filter_map(|&node| member.reported_age_ms(node)).min().unwrap_or(0);
     silent_ms.max(received_ms) <= age_ms_max
         && member.facts.as_ref().is_some_and(|facts| facts.server_is_up() && facts.fault.is_none())
 }

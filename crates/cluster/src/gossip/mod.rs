@@ -86,7 +86,11 @@ impl Default for Config {
 }
 
 impl Config {
-    fn check(&self) -> Result<()> {
+    /// Checks the values without which gossip cannot start.
+    ///
+    /// # Errors
+    /// A value is out of range.
+    pub fn check(&self) -> Result<()> {
         for (key, value) in [
             ("heartbeat_ms", self.heartbeat_ms),
             ("probe_rtt_ms", self.probe_rtt_ms),
@@ -226,14 +230,31 @@ pub struct MemberView {
     pub since_ms: u64,
 }
 
+impl MemberView {
+    /// The age that the member's last heartbeat from `node` had when the member last reported it.
+    pub fn reported_age_ms(&self, node: NodeId) -> Option<u64> {
+        Some(self.hears.get(&node)?.saturating_sub(self.heartbeat_age_ms?))
+    }
+}
+
 /// This node's view of all members, including itself.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// By node.
     pub members: BTreeMap<NodeId, MemberView>,
+    /// The value of `gossip.heartbeat_ms` on this node.
+    pub heartbeat_ms: u64,
 }
 
+/// A limit for the age of heartbeats spans at least this many intervals.
+const AGE_LIMIT_INTERVALS: u64 = 5;
+
 impl View {
+    /// Extends a fixed limit for the age of heartbeats, if it is too short for the configured interval.
+    pub fn age_limit_ms(&self, fixed_ms: u64) -> u64 {
+        fixed_ms.max(self.heartbeat_ms.saturating_mul(AGE_LIMIT_INTERVALS))
+    }
+
     /// Whether the node's agent might be running: the node is alive, or only suspected.
     pub fn may_be_running(&self, node: NodeId) -> bool {
         let state = self.members.get(&node).map(|member| member.state);
@@ -309,7 +330,8 @@ fn prepare(
     let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
 
     let others = addresses.keys().copied().filter(|&node| node != me).collect();
-    let roster = roster::Roster::new(me, identity.incarnation, others, Instant::now());
+    let roster =
+        roster::Roster::new(me, identity.incarnation, others, config.heartbeat_ms, Instant::now());
     let first = Arc::new(roster.view(Instant::now()));
     let shared = Arc::new(Shared {
         roster: Mutex::new(roster),

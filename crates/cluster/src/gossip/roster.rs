@@ -15,6 +15,7 @@ use super::{Facts, Fault, MemberState, MemberView, View};
 pub(super) struct Roster {
     me: NodeId,
     incarnation: Incarnation,
+    heartbeat_ms: u64,
     started: Instant,
     facts: Facts,
     faults: BTreeSet<Fault>,
@@ -35,12 +36,14 @@ impl Roster {
         me: NodeId,
         incarnation: Incarnation,
         others: Vec<NodeId>,
+        heartbeat_ms: u64,
         now: Instant,
     ) -> Self {
         let others = others.into_iter().map(|node| (node, PeerRecord::unknown(now))).collect();
         Self {
             me,
             incarnation,
+            heartbeat_ms,
             started: now,
             facts: Facts::default(),
             faults: BTreeSet::new(),
@@ -176,7 +179,7 @@ impl Roster {
             since_ms: ms(self.started),
         };
         members.insert(self.me, own);
-        View { members }
+        View { members, heartbeat_ms: self.heartbeat_ms }
     }
 }
 
@@ -210,11 +213,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn age_limits_grow_only_with_a_longer_heartbeat_interval() {
+        let (me, now) = (NodeId::new(1).unwrap(), Instant::now());
+        let default_ms = crate::gossip::Config::default().heartbeat_ms;
+        for (heartbeat_ms, expected) in [
+            (20, [500, 2_000]),
+            (default_ms, [500, 2_000]),
+            (200, [1_000, 2_000]),
+            (1_000, [5_000, 5_000]),
+        ] {
+            let view = Roster::new(me, Incarnation(1), Vec::new(), heartbeat_ms, now).view(now);
+            assert_eq!([500, 2_000].map(|fixed_ms| view.age_limit_ms(fixed_ms)), expected);
+        }
+    }
+
+    #[test]
     fn a_recent_heartbeat_overrides_a_report_that_the_member_is_down() {
         let [me, node] = [1, 2].map(|number| NodeId::new(number).unwrap());
         let (now, fresh) = (Instant::now(), Duration::from_millis(350));
         let instance = AgentInstance { node, incarnation: Incarnation(1), start: 1 };
-        let mut roster = Roster::new(me, Incarnation(1), vec![node], now);
+        let mut roster = Roster::new(me, Incarnation(1), vec![node], 100, now);
         roster.heard(
             now,
             Heartbeat { instance, counter: 1, facts: Facts::default(), hears: BTreeMap::new() },

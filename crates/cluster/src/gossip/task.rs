@@ -351,8 +351,8 @@ async fn follow_name(
 fn receives_heartbeats(shared: &Shared, node: NodeId) -> bool {
     let view = shared.views.borrow();
     let age_ms = view.members.get(&node).and_then(|member| member.hears.get(&shared.me));
-    node == shared.me
-        || age_ms.is_some_and(|age_ms| Duration::from_millis(*age_ms) < RESOLVE_SILENT)
+    let limit_ms = view.age_limit_ms(RESOLVE_SILENT.as_millis() as u64);
+    node == shared.me || age_ms.is_some_and(|age_ms| *age_ms < limit_ms)
 }
 
 /// The wall clock, in microseconds since 1970.

@@ -168,10 +168,8 @@ pub(crate) fn is_reachable(
     reachable_age_ms: u64,
 ) -> bool {
     // Evaluate the node's report as of the time it was sent. Its silence since then is checked separately.
-    let silent_ms = view.members.get(&node).and_then(|member| member.heartbeat_age_ms).unwrap_or(0);
-    let is_deaf_to = |witness| {
-        heard_age_ms(node, witness, view, own).is_some_and(|age| age > reachable_age_ms + silent_ms)
-    };
+    let reported_ms = |witness| view.members.get(&node)?.reported_age_ms(witness);
+    let is_deaf_to = |witness| reported_ms(witness).is_some_and(|age| age > reachable_age_ms);
     let hears = |witness: NodeId| {
         witness == node
             || heard_age_ms(witness, node, view, own).is_some_and(|age| age <= reachable_age_ms)

@@ -87,6 +87,8 @@ async fn invalid_changes_are_refused(cluster: &Cluster) {
         ("max_wal_senders=0", "at least 16"),
         ("router.pool_sze=5", "did you mean `pool_size`"),
         ("router.pool_size=many", "expected an integer"),
+        ("gossip.probe_rtt_ms=300", "must be below gossip.probe_period_ms"),
+        ("gossip.heartbeat_ms=1000", "4 times gossip.heartbeat_ms"),
         ("router.clients_max=0", "refuse all clients"),
         ("auto_explain.log_analyze=on", "write postgres.settings.auto_explain"),
         ("Archive_Command=true", "cannot be set over HTTP"),
@@ -137,11 +139,15 @@ async fn failed_starts_are_rolled_back(cluster: &Cluster) {
     node.start();
     assert_eq!(rolled_back(node, TOO_MANY_LOCKS[0]).await["settings"], before["settings"]);
 
-    set(cluster, &["gossip.datagram_bytes_max=1"]);
+    // The contents of this file are read only at startup.
+    let empty = cluster.data().join("empty.crt");
+    fs::write(&empty, "").unwrap();
+    let file = format!("router.tls_client_ca_file={}", empty.display());
+    set(cluster, &["router.client_certificates=allow", &file]);
     node.stop();
     node.refuses_to_start(NOTICED);
     node.start();
-    assert_eq!(rolled_back(node, "datagram_bytes_max").await["settings"], before["settings"]);
+    assert_eq!(rolled_back(node, "tls_client_ca_file").await["settings"], before["settings"]);
 }
 
 fn doctor_commands_resolve_findings(cluster: &Cluster) {

@@ -18,7 +18,7 @@ use synapsedb_core::state::{Command, Outcome};
 use super::agent::{Agent, key_fingerprint};
 use super::body::{ConfigChange, NodeConfigBody};
 use super::{auto_conf, labels, report, task};
-use crate::config::{AgentConfig, flat, host_rules, validate_for_restart};
+use crate::config::{AgentConfig, flat, heartbeats, host_rules, validate_for_restart};
 
 const VALIDATE: &str = "config.validate";
 const APPLY: &str = "config.apply";
@@ -208,7 +208,10 @@ async fn validate(agent: Arc<Agent>, settings: Settings) -> Result<Verdict> {
             // A node whose own files are invalid does not block changes for the others.
             load(&current)?;
         }
-        let verdict = checked.and_then(|config| check_changed_keys(config, &keys));
+        let verdict = checked.and_then(|config| {
+            heartbeats::check_change(&config, &agent.initial, &keys)?;
+            check_changed_keys(config, &keys)
+        });
         Ok(verdict.unwrap_or_else(|error| Verdict::Rejected(format!("{error:#}"))))
     };
     let verdict = agent.blocking(check).await?;

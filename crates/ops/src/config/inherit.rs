@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use synapsedb_backup as backup;
-use synapsedb_cluster::os::files::write_atomic;
+use synapsedb_cluster::os::files::{rewrite_atomic, write_atomic};
 use synapsedb_cluster::postgres::{self, Mode, parameters};
 use synapsedb_core::configuration::key::{self, Scope};
 use synapsedb_core::configuration::{Configuration, Settings};
@@ -84,7 +84,7 @@ impl Inheritance {
         }
         let mut document = sources.text.parse()?;
         flat::insert(&mut document, &[], &local)?;
-        write_atomic(file, document.to_string().as_bytes(), 0o644)?;
+        rewrite_atomic(file, document.to_string().as_bytes())?;
         let cache = Cache::initial(self.configuration.clone(), node);
         let mut config =
             AgentConfig::combine(&Sources::read(file)?, &cache.usable(node), &Copies::new())?;

@@ -7,6 +7,7 @@
 mod check;
 mod document;
 pub mod flat;
+pub(crate) mod heartbeats;
 pub(crate) mod host_rules;
 mod inherit;
 mod problem;
@@ -14,6 +15,7 @@ pub(crate) mod sources;
 mod validate;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -249,6 +251,10 @@ impl AgentConfig {
         own(&mut self.replication.spool_dir, "spool");
         own(&mut self.postgres.log_file, "postgres.log");
         own(&mut self.http.token_file, "secrets/http.token");
+        if self.router.server_tls_ca_file == self.tls.ca {
+            // The default is the same file, but follows its changes.
+            self.router.server_tls_ca_file = PathBuf::new();
+        }
         if self.router.without_majority == router::WithoutMajority::Write {
             // Commits that wait for a quorum would defeat that setting.
             self.replication.durability.endpoint_class = Class::Local;
@@ -286,6 +292,27 @@ impl AgentConfig {
     /// Reads the configuration of the first node on this host.
     pub fn of_host(cluster: &crate::layout::Cluster) -> anyhow::Result<Self> {
         Self::of_node(&cluster.node_dir(cluster.first_here()?.id))
+    }
+
+    /// The TCP addresses on which the agent and a managed server listen, each with its key. Host names are omitted.
+    pub(crate) fn listeners(&self) -> Vec<(&'static str, SocketAddr)> {
+        let (router, http, server) = (&self.router, &self.http, &self.postgres);
+        let mut all = vec![
+            ("router.read_listen", router.read_listen),
+            ("router.write_listen", router.write_listen),
+            ("http.raft", http.raft),
+            ("http.gossip", http.gossip),
+            ("http.deadlock", http.deadlock),
+            ("http.backup", http.backup),
+            ("http.stats", http.stats),
+        ];
+        all.extend(router.split_listen.map(|address| ("router.split_listen", address)));
+        all.extend(self.peers.listen.parse().map(|address| ("peers.listen", address)));
+        if server.mode == postgres::Mode::Managed {
+            let hosts = server.listen.split(',').filter_map(|host| host.trim().parse().ok());
+            all.extend(hosts.map(|ip| ("postgres.port", SocketAddr::new(ip, server.port))));
+        }
+        all
     }
 
     /// The directory of the CA key on this node's host.

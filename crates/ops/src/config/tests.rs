@@ -41,6 +41,39 @@ fn a_valid_file_gets_default_values_and_derived_paths() {
 }
 
 #[test]
+fn inconsistent_heartbeat_settings_load_but_are_refused_as_a_change() {
+    let changed = |key: &str| std::collections::BTreeSet::from([key.to_owned()]);
+    let relaxed = |interval_ms: u64| {
+        format!(
+            "[gossip]\nheartbeat_ms = {interval_ms}\nfresh_ms = 4000\n[failover]\nreachable_age_ms = 8000"
+        )
+    };
+    for (text, violations) in [
+        (String::new(), 0),
+        (relaxed(1_000), 0),
+        (relaxed(2_000), 1),
+        ("[gossip]\nheartbeat_ms = 1000".to_owned(), 2),
+        ("[gossip]\nfresh_ms = 199".to_owned(), 1),
+        ("[failover]\nreachable_age_ms = 399".to_owned(), 1),
+    ] {
+        let config = parse(&text, &[]).unwrap();
+        assert_eq!(heartbeats::warnings(&config).len(), violations, "{text}");
+        let checked = heartbeats::check_change(&config, &config, &changed("gossip.heartbeat_ms"));
+        assert_eq!(checked.is_ok(), violations == 0, "{text}");
+        heartbeats::check_change(&config, &config, &changed("router.pool_size")).unwrap();
+    }
+    let steps =
+        [String::new(), relaxed(100), relaxed(1_000)].map(|text| parse(&text, &[]).unwrap());
+    for (from, to) in (0..3_usize).flat_map(|from| (0..3).map(move |to| (from, to))) {
+        let checked =
+            heartbeats::check_change(&steps[to], &steps[from], &changed("gossip.heartbeat_ms"));
+        assert_eq!(checked.is_ok(), from.abs_diff(to) < 2, "{from} to {to}");
+    }
+    let config = parse("[gossip]\nprobe_rtt_ms = 300", &[]).unwrap();
+    assert!(validate_for_restart(&config).unwrap_err().to_string().contains("probe_rtt_ms"));
+}
+
+#[test]
 fn every_problem_is_reported_with_its_line_number() {
     refuses(
         "[postgres]\nprot = 5433\nport = \"abc\"\nmode = \"attachd\"\nmax_connections = 3\nprobe_interval_ms = -1\n\

@@ -8,13 +8,15 @@ use synapsedb_cluster::postgres::{self, Binaries, Mode};
 use synapsedb_core::configuration::{Settings, assign, differing};
 
 use super::sources::Sources;
-use super::{AgentConfig, host_rules};
+use super::{AgentConfig, heartbeats, host_rules};
 
-/// Has PostgreSQL check the parameters of a managed server. Blocks, and changes nothing.
+/// Checks `[gossip]`, and has PostgreSQL check the parameters of a managed server. Blocks, and changes nothing.
 ///
 /// # Errors
-/// The server would not start with this configuration.
+/// The agent or the server would not start with this configuration.
 pub fn validate_for_restart(config: &AgentConfig) -> Result<()> {
+    // Not part of loading: an agent can roll back a stored value only after it has loaded the configuration.
+    config.gossip.check()?;
     match config.postgres.mode {
         Mode::Managed => postgres::parameters::check(&config.postgres),
         Mode::Attached => Ok(()),
@@ -29,6 +31,7 @@ pub fn check_file(file: &Path) -> Result<Vec<String>> {
     let config = AgentConfig::load(file)?;
     let (server, mut notes) = (&config.postgres, Vec::new());
     if server.mode == Mode::Managed && Binaries::find(server.bin_dir.as_deref(), None).is_err() {
+        config.gossip.check().with_context(|| file.display().to_string())?;
         notes.push(
             "PostgreSQL is not installed on this host, so its parameters were not checked"
                 .to_owned(),
@@ -42,6 +45,7 @@ pub fn check_file(file: &Path) -> Result<Vec<String>> {
         ));
     }
     notes.extend(host_rules::warnings(&config));
+    notes.extend(heartbeats::warnings(&config));
     Ok(notes)
 }
 

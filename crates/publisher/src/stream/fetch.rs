@@ -141,13 +141,14 @@ fn candidates(
         });
         let heard = member.and_then(|member| member.heartbeat_age_ms);
         let failed = failed.get(&node).is_some_and(|at| at.elapsed() < patience);
-        let hears = member.and_then(|member| member.hears.get(&recent.node.identity.node));
-        let is_deaf =
-            hears.zip(heard).is_some_and(|(hears, heard)| *hears > heard + HEARS_WITHIN_MS);
+        let reported = member.and_then(|member| member.reported_age_ms(recent.node.identity.node));
+        let is_deaf = reported.is_some_and(|age_ms| age_ms > view.age_limit_ms(HEARS_WITHIN_MS));
         let facts = member.and_then(|member| member.facts.as_ref()).filter(|_| !is_deaf);
         Candidate {
             alive,
-            reached: !failed && !is_deaf && heard.is_none_or(|age_ms| age_ms < HEARD_WITHIN_MS),
+            reached: !failed
+                && !is_deaf
+                && heard.is_none_or(|age_ms| age_ms < view.age_limit_ms(HEARD_WITHIN_MS)),
             received: facts.map_or(Lsn::ZERO, |facts| facts.received.get(origin)),
         }
     };
@@ -162,12 +163,12 @@ fn better_source(
     failed: &BTreeMap<NodeId, Instant>,
 ) -> Option<NodeId> {
     // The usual case needs no current view, whose size is quadratic in the number of members.
-    let is_in_contact =
-        recent.node.gossip.watch().borrow().members.get(&origin).is_some_and(|member| {
-            let hears_ms = member.hears.get(&recent.node.identity.node);
-            member.state == MemberState::Alive
-                && hears_ms.is_some_and(|age_ms| *age_ms < HEARS_WITHIN_MS / 2)
-        });
+    let view = recent.node.gossip.watch().borrow().clone();
+    let is_in_contact = view.members.get(&origin).is_some_and(|member| {
+        let hears_ms = member.hears.get(&recent.node.identity.node);
+        member.state == MemberState::Alive
+            && hears_ms.is_some_and(|age_ms| *age_ms < view.age_limit_ms(HEARS_WITHIN_MS) / 2)
+    });
     if source == origin && is_in_contact {
         return None;
     }

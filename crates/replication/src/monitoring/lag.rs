@@ -12,7 +12,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
-use synapsedb_cluster::gossip::{Facts, MemberState, MemberView};
+use synapsedb_cluster::gossip::{Facts, MemberState, MemberView, View};
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
@@ -62,10 +62,12 @@ pub(crate) fn facts(
 
 /// The bytes of the origin's WAL that may contain unapplied transactions; `None` while the origin or its server does
 /// not respond.
-pub(crate) fn bytes(origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
+pub(crate) fn bytes(view: &View, origin: Option<&MemberView>, applied: Lsn) -> Option<u64> {
     let member = origin?;
     let facts = member.facts.as_ref()?;
-    let heard = member.heartbeat_age_ms.is_some_and(|age_ms| age_ms <= HEARTBEAT_AGE_MAX_MS);
+    let heard = member
+        .heartbeat_age_ms
+        .is_some_and(|age_ms| age_ms <= view.age_limit_ms(HEARTBEAT_AGE_MAX_MS));
     (heard && member.state == MemberState::Alive && facts.server_is_up())
         .then(|| facts.published_lsn.bytes_since(applied) + facts.unread_bytes)
 }
@@ -213,7 +215,7 @@ mod tests {
             ..Facts::default()
         };
         let of = |state, age_ms, facts: &Facts, applied| {
-            bytes(Some(&member(state, age_ms, facts.clone())), Lsn(applied))
+            bytes(&View::default(), Some(&member(state, age_ms, facts.clone())), Lsn(applied))
         };
         assert_eq!(of(MemberState::Alive, Some(90), &facts, 60), Some(47));
         assert_eq!(of(MemberState::Alive, Some(90), &facts, 100), Some(7));
@@ -226,6 +228,6 @@ mod tests {
         }
         let unready = Facts { postgres_ready: false, ..facts };
         assert_eq!(of(MemberState::Alive, Some(90), &unready, 100), None);
-        assert_eq!(bytes(None, Lsn(100)), None);
+        assert_eq!(bytes(&View::default(), None, Lsn(100)), None);
     }
 }

@@ -58,7 +58,7 @@ pub(crate) fn collect(parts: &Subsystems) -> StatusBody {
             applied_lsn: visible.get(origin).to_string(),
             lag_ms: lag::estimate_ms(lane.delay_ms, probe_age_ms, rare_ms),
             probe_age_ms,
-            lag_bytes: lag::bytes(member, visible.get(origin)),
+            lag_bytes: lag::bytes(&view, member, visible.get(origin)),
             applied_commit_time: inner.applied_time(origin).map(clock::rfc3339),
             heartbeat_age_ms: member.and_then(|member| member.heartbeat_age_ms),
         }

@@ -295,7 +295,8 @@ impl Routes {
             || member.is_none_or(|member| {
                 let hears_ms = member.hears.get(&self.cluster.own).copied();
                 member.state == MemberState::Alive
-                    && member.heartbeat_age_ms.max(hears_ms) <= Some(HEARD_WITHIN_MS)
+                    && member.heartbeat_age_ms.max(hears_ms)
+                        <= Some(view.age_limit_ms(HEARD_WITHIN_MS))
             })
     }
 
@@ -379,7 +380,8 @@ impl Routes {
         };
         let targets = |endpoint| choose(endpoint, &state, &view, cluster.own);
         let waits = self.servers.config().without_majority == WithoutMajority::Read;
-        let primary = match waits && !hears_majority(&state, &view, cluster.own, HEARD_WITHIN_MS) {
+        let age_max_ms = view.age_limit_ms(HEARD_WITHIN_MS);
+        let primary = match waits && !hears_majority(&state, &view, cluster.own, age_max_ms) {
             true => Err(RouteError::NoMajority),
             false => targets(Endpoint::Write).map(|targets| address(&targets[0])),
         };
