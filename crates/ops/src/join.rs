@@ -1,5 +1,6 @@
 //! Adds a node to a running cluster: on the cluster's only host, or on another host with a token.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::os::files::remove;
 use synapsedb_cluster::os::pid_file::PidFile;
 use synapsedb_cluster::runtime::wait::Timeout;
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
+use synapsedb_core::suspect::Soundness;
 
 use crate::client::agents::Agents;
 use crate::client::progress::Progress;
@@ -19,7 +21,7 @@ use crate::layout::{self, AcceptedToken, Cluster, Host, Node};
 use crate::operations::current_restore;
 use crate::seed_source::{Backup, Seeding, await_active};
 use crate::workspace::Workspace;
-use crate::{enrollment, remote_seed, supervisor};
+use crate::{certificates, enrollment, remote_seed, supervisor};
 
 /// How long the supervisor may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +44,7 @@ pub struct Join {
 pub struct TokenOptions {
     /// The joining host.
     pub host: Host,
-    /// The node to copy. The default is the first node of this host.
+    /// The node to copy. The default is the first node of this host, unless another node has sounder data.
     pub source: Option<NodeId>,
     /// Whether the token omits the node's key and certificate, so that the join writes a signing request.
     pub signing_request: bool,
@@ -75,6 +77,7 @@ pub fn create_token(
             state.active(source).is_some(),
             "cannot copy node {source}: it is not an active member. No token was created"
         );
+        warn_if_unsound(&state, source, progress);
     }
     let has_data = |node: &&Node| cluster.node_dir(node.id).join("secrets").is_dir();
     let local = cluster.here().into_iter().chain(&cluster.nodes).find(has_data);
@@ -94,7 +97,7 @@ pub fn create_token(
     let node = enrollment::reserve_id(&cluster, state, &host.agent, progress)?;
     let names = std::slice::from_ref(&host.agent);
     let tls = enrollment::tls_files(&cluster, &files, issuer.as_ref(), node, names)?;
-    layout::create_token(&cluster, node, host, source.unwrap_or(local), local, tls)
+    layout::create_token(&cluster, node, host, source, local, tls)
 }
 
 impl Join {
@@ -113,6 +116,7 @@ impl Join {
         let backup = self.backup(cluster, &state)?;
         let source = backup.as_ref().map(|backup| backup.record.copy.node.get()).or(source);
         let source = agents.source(&state, source, id, progress)?.id;
+        warn_if_unsound(&state, source, progress);
         let grown = layout::prepare_node(cluster, id, source, || {
             let files = enrollment::tls_config(cluster, source);
             let issuer = cluster.ca_dir().issuer_of(&files.certificate).ok();
@@ -174,6 +178,10 @@ impl Join {
             cluster.data.display()
         );
         enrollment::require_certificate(cluster, node, self.certificate.as_deref())?;
+        if !is_seeded && supervisor::running_agent(cluster, node).is_none() {
+            let listeners = AgentConfig::of_node(&cluster.node_dir(node.id))?.listeners();
+            check_ports(&listeners, start.is_some(), progress)?;
+        }
         let mut current = cluster.clone();
         let admitted =
             (!is_seeded).then(|| self.admit_in_turn(&mut current, token, progress)).transpose()?;
@@ -192,13 +200,12 @@ impl Join {
                         .context("the supervisor is not running yet")
                 })?;
             }
-            await_active(
-                cluster,
-                node,
-                supervisor::running(cluster).is_some(),
-                self.timeout,
-                progress,
-            )
+            let is_running = supervisor::running(cluster).is_some();
+            let message = await_active(cluster, node, is_running, self.timeout, progress)?;
+            if is_running {
+                certificates::await_shared_key(cluster, node.id, progress);
+            }
+            anyhow::Ok(message)
         };
         join().with_context(|| {
             format!(
@@ -223,6 +230,7 @@ impl Join {
         loop {
             let state = update_members(cluster, id)?;
             let (agents, node) = (Agents::new(cluster), cluster.node(id.get())?);
+            check_unused(cluster, &state, node)?;
             if let Some(other) = predecessor(&state) {
                 let activity = format!("Waiting for node {other}, which is still joining");
                 let wait = ClusterWait::new(cluster, self.timeout).including_copy_for(other);
@@ -247,6 +255,7 @@ impl Join {
                 Some(backup) => backup.record.copy.node,
                 None => token_source(cluster, &state, token, progress)?,
             };
+            warn_if_unsound(&state, source, progress);
             match agents.admit(node, &node.first_identity(cluster)) {
                 Ok(()) => return update_members(cluster, id).map(|_| (source, backup)),
                 Err(_) if agents.state_now().is_some_and(|state| predecessor(&state).is_some()) => {
@@ -307,20 +316,83 @@ impl Join {
     }
 }
 
-/// The token's source, or another member if that node is no longer active.
+/// The token's source, or another member if that node is no longer suitable.
 fn token_source(
     cluster: &Cluster,
     state: &ClusterState,
     token: &AcceptedToken,
     progress: &mut dyn Progress,
 ) -> Result<NodeId> {
-    if state.active(token.source).is_some() {
-        return Ok(token.source);
-    }
+    let Some(objection) = source_objection(state, token) else { return Ok(token.source) };
     let source = Agents::new(cluster).source(state, None, token.node, progress)?.id;
-    progress
-        .warn(&format!("node {} is no longer active; copying node {source} instead", token.source));
+    if source != token.source {
+        progress
+            .warn(&format!("node {} is {objection}; copying node {source} instead", token.source));
+    }
     Ok(source)
+}
+
+/// The reason to copy another node than the token's source, if any.
+fn source_objection(state: &ClusterState, token: &AcceptedToken) -> Option<&'static str> {
+    if state.active(token.source).is_none() {
+        return Some("no longer active");
+    }
+    let is_sounder = |node| state.soundness(node) < state.soundness(token.source);
+    defect(state, token.source)
+        .filter(|_| !token.is_source_explicit && state.active_nodes().any(is_sounder))
+}
+
+fn defect(state: &ClusterState, node: NodeId) -> Option<&'static str> {
+    match state.soundness(node) {
+        Soundness::Sound => None,
+        Soundness::Suspect => Some("suspect"),
+        Soundness::Incomplete => Some("incomplete"),
+    }
+}
+
+fn warn_if_unsound(state: &ClusterState, source: NodeId, progress: &mut dyn Progress) {
+    if let Some(defect) = defect(state, source) {
+        progress.warn(&format!(
+            "the source, node {source}, is {defect}, and the new node copies its defects; see `synapsedb status`"
+        ));
+    }
+}
+
+/// Fails if a port of the node is in use. If the command does not start the node, the operator can still free the port,
+/// or configure another one.
+fn check_ports(
+    listeners: &[(&str, SocketAddr)],
+    must_start: bool,
+    progress: &mut dyn Progress,
+) -> Result<()> {
+    let taken = layout::ports::conflicts(listeners);
+    let list = taken.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    ensure!(
+        taken.is_empty() || !must_start,
+        "cannot join: {list}. The cluster is unchanged. Stop these processes or change the keys in agent.toml, and \
+         repeat this command"
+    );
+    if !taken.is_empty() {
+        progress.warn(&format!("{list}. Stop these processes before starting the node"));
+    }
+    Ok(())
+}
+
+/// Fails if the ID of a node that has no data belongs to a member other than that node's own unfinished join.
+fn check_unused(cluster: &Cluster, state: &ClusterState, node: &Node) -> Result<()> {
+    let id = node.id;
+    ensure!(
+        state.members.get(&id).is_none_or(|member| {
+            member.status == MemberStatus::Joining
+                && member.incarnation == Incarnation::FIRST
+                && member.uuid == node.uuid.to_string()
+        }),
+        "cannot use this token: node {id} has already been admitted. The cluster is unchanged. If that node's data \
+         is lost, run `synapsedb node part {id}` on a member. Then run `synapsedb down` on this host, delete {}, and \
+         join with a new token",
+        cluster.node_dir(id).display()
+    );
+    Ok(())
 }
 
 /// Records the membership changes since the token of node `id` was created, and returns the cluster state.
@@ -380,4 +452,112 @@ fn inheritance(
         "the source node runs an older version, which cannot pass on its settings and backup key: \
          upgrade it",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::collections::BTreeMap;
+    use std::net::TcpListener;
+
+    use serde_json::json;
+    use synapsedb_core::database::DatabaseId;
+    use synapsedb_core::state::{Addresses, Member};
+    use synapsedb_core::suspect::Suspicion;
+    use uuid::Uuid;
+
+    use super::*;
+
+    impl Progress for Vec<String> {
+        fn report(&mut self, _: &str) {}
+
+        fn warn(&mut self, message: &str) {
+            self.push(message.to_owned());
+        }
+    }
+
+    fn id(number: u16) -> NodeId {
+        NodeId::new(number).unwrap()
+    }
+
+    /// The directory of joining node 3.
+    fn cluster(data: &std::path::Path) -> Cluster {
+        let ports = json!({
+            "postgres": 0, "raft": 0, "gossip": 0, "deadlock": 0, "backup": 0, "peers": 0,
+        });
+        let nodes = json!([{ "id": 3, "uuid": Uuid::nil(), "ports": ports, "socket_dir": "" }]);
+        let file = json!({
+            "format": 1, "complete": true, "cluster_id": Uuid::nil(), "name": "test", "read_port": 0, "write_port": 0,
+            "default_password": true, "role_verifier": "", "nodes": nodes,
+        });
+        let mut cluster: Cluster = serde_json::from_value(file).unwrap();
+        data.clone_into(&mut cluster.data);
+        cluster
+    }
+
+    fn member(status: MemberStatus, uuid: Uuid) -> Member {
+        Member {
+            uuid: uuid.to_string(),
+            incarnation: Incarnation::FIRST,
+            status,
+            addresses: Addresses::default(),
+            system_identifier: String::new(),
+            postgres_version: 0,
+        }
+    }
+
+    #[test]
+    fn a_suspect_source_is_replaced_unless_it_is_explicit_or_the_best() {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), ClusterState::default());
+        let token = |source, is_source_explicit| AcceptedToken {
+            cluster: cluster(dir.path()),
+            node: id(3),
+            source: id(source),
+            is_source_explicit,
+        };
+        let suspicion = Suspicion { cause: String::new(), is_corrupt: false };
+        let suspects = BTreeMap::from([(id(1), BTreeMap::from([(DatabaseId::MAIN, suspicion)]))]);
+        state.suspects = serde_json::from_value(json!(suspects)).unwrap();
+        state.members.insert(id(1), member(MemberStatus::Active, Uuid::nil()));
+        assert_eq!(source_objection(&state, &token(1, false)), None);
+        assert_eq!(source_objection(&state, &token(2, true)), Some("no longer active"));
+        state.members.insert(id(2), member(MemberStatus::Active, Uuid::nil()));
+        assert_eq!(source_objection(&state, &token(1, false)), Some("suspect"));
+        assert_eq!(source_objection(&state, &token(1, true)), None);
+        assert_eq!(source_objection(&state, &token(2, false)), None);
+        let mut warnings = Vec::<String>::new();
+        for source in [1, 2] {
+            warn_if_unsound(&state, id(source), &mut warnings);
+        }
+        assert_eq!(warnings.len(), 1);
+    }
+
+    #[test]
+    fn a_port_in_use_prevents_a_join_that_starts_the_node() {
+        let listener = TcpListener::bind("127.0.0.2:0").unwrap();
+        let (port, mut warnings) = (listener.local_addr().unwrap().port(), Vec::<String>::new());
+        let on = |ip: [u8; 4]| [("http.stats", SocketAddr::from((ip, port)))];
+        let error = check_ports(&on([0; 4]), true, &mut warnings).unwrap_err();
+        assert!(error.to_string().contains(&format!("port {port} (http.stats)")), "{error}");
+        check_ports(&on([127, 0, 0, 3]), true, &mut warnings).unwrap();
+        check_ports(&on([0; 4]), false, &mut warnings).unwrap();
+        assert_eq!(warnings.len(), 1);
+    }
+
+    #[test]
+    fn a_used_token_only_resumes_its_own_unfinished_join() {
+        let (dir, mut state) = (tempfile::tempdir().unwrap(), ClusterState::default());
+        let cluster = cluster(dir.path());
+        let node = &cluster.nodes[0];
+        check_unused(&cluster, &state, node).unwrap();
+        state.members.insert(node.id, member(MemberStatus::Joining, node.uuid));
+        check_unused(&cluster, &state, node).unwrap();
+        for used in
+            [member(MemberStatus::Active, node.uuid), member(MemberStatus::Joining, Uuid::new_v4())]
+        {
+            state.members.insert(node.id, used);
+            let error = check_unused(&cluster, &state, node).unwrap_err().to_string();
+            assert!(error.contains("node part 3") && error.contains("node-3"), "{error}");
+        }
+    }
 }

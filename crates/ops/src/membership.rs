@@ -1,5 +1,6 @@
 //! Starts the components that connect a node to the other members.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
@@ -30,6 +31,9 @@ pub async fn join_cluster(
     let own = || (identity.clone(), addresses.clone());
 
     let tls = tls::renew_and_load(&config.tls, identity, &config.ca_dir())?;
+    if let Some((host, _)) = config.own_member().and_then(|own| own.http.rsplit_once(':')) {
+        tls.retain_host(host);
+    }
     agent.add(tls::renewal(&tls, config.ca_dir()));
 
     let (me, all) = own();
@@ -38,9 +42,13 @@ pub async fn join_cluster(
 
     // Gossip provides evidence; only Raft decides.
     let (me, all) = own();
+    for warning in crate::config::heartbeats::warnings(config) {
+        tracing::warn!("{warning}");
+    }
     let mut gossip_config = config.gossip.clone();
-    if peers.local_address().ip().is_unspecified() {
-        // A socket that is bound to the host's current address stops working when that address changes.
+    if gossip_uses_peer_address(peers.local_address(), config.own_member().map(|own| &*own.peers))
+        .await
+    {
         gossip_config.listen.get_or_insert_with(|| peers.local_address().to_string());
     }
     let gossip = gossip::new(gossip_config, me, all, &tls)?;
@@ -55,6 +63,16 @@ pub async fn join_cluster(
     agent.add(members::new(identity.node, addresses, &peers, &gossip, &raft));
 
     Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
+}
+
+/// Whether gossip listens on the address of the peer connections instead of the member's own. A socket that is bound to
+/// the host's current address stops working when that changes, and many hosts resolve their name to a loopback address.
+async fn gossip_uses_peer_address(bound: SocketAddr, member: Option<&str>) -> bool {
+    let Some(member) = member.filter(|_| !bound.ip().is_unspecified() && !bound.ip().is_loopback())
+    else {
+        return bound.ip().is_unspecified();
+    };
+    tokio::net::lookup_host(member).await.is_ok_and(|mut all| all.all(|it| it.ip().is_loopback()))
 }
 
 /// Creates the handles of a node that has no peers, with its own certificate authority and Raft store in `dir`. The
@@ -73,4 +91,23 @@ pub(crate) async fn isolated(identity: &Identity, dir: &Path) -> Result<ClusterH
     let raft = raft::Config { dir: dir.join("raft"), ..raft::Config::default() };
     let raft = raft::new(raft, identity.clone(), members, peers.clone()).await?.handle;
     Ok(ClusterHandles { identity: identity.clone(), tls, peers, gossip, raft })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[tokio::test]
+    async fn gossip_avoids_a_loopback_address_if_peers_use_another() {
+        for (bound, member, expected) in [
+            ("0.0.0.0:7401", "10.0.0.2:7401", true),
+            ("10.0.0.2:7401", "127.0.1.1:7401", true),
+            ("10.0.0.2:7401", "10.0.0.2:7401", false),
+            ("127.0.0.1:7401", "127.0.0.1:7402", false),
+        ] {
+            let uses = gossip_uses_peer_address(bound.parse().unwrap(), Some(member)).await;
+            assert_eq!(uses, expected, "{bound}, {member}");
+        }
+    }
 }

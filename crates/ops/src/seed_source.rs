@@ -26,6 +26,7 @@ use crate::omitted_shards;
 use crate::remote_seed::{self, SourceDetails};
 use crate::restore::{Plan, Target};
 use crate::seed::{self, EarlierIncarnations};
+use crate::supervisor::ExitWatch;
 use crate::workspace::Workspace;
 
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -239,7 +240,7 @@ pub fn await_active(
             cluster.node_dir(id).join("agent.toml").display()
         ));
     }
-    Agents::new(cluster).wait(progress, "Catching up", timeout, |agents| {
+    let check = |agents: &Agents<'_>| {
         if agents.state_now().context("no agent has a Raft leader")?.active(id).is_some() {
             // The node becomes a Raft voter after its activation. Lag under load must not extend the wait.
             return match health::ready(node) {
@@ -249,7 +250,18 @@ pub fn await_active(
         }
         health::ready(node)?;
         bail!("the node is ready, but the cluster has not activated it yet")
+    };
+    let (mut exits, mut keeps_exiting) = (ExitWatch::new(cluster, node), false);
+    Agents::new(cluster).wait(progress, "Catching up", timeout, |agents| {
+        let Err(reason) = check(agents) else { return Ok(()) };
+        keeps_exiting = exits.keeps_exiting();
+        if keeps_exiting { Ok(()) } else { Err(reason) }
     })?;
+    ensure!(
+        !keeps_exiting,
+        "the agent of node {id} keeps exiting. The copied data is kept. Correct the cause that the agent's log reports \
+         (`synapsedb logs {id}`)"
+    );
     Ok(format!(
         "Node {id} is active: PostgreSQL on port {}, HTTP on {}.",
         node.ports.postgres, node.ports.raft

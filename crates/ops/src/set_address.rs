@@ -5,10 +5,12 @@
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use synapsedb_cluster::os::pid_file::PidFile;
+use synapsedb_cluster::postgres::Mode;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_cluster::tls;
 
 use crate::client::agents::Agents;
@@ -16,7 +18,11 @@ use crate::client::health;
 use crate::client::progress::Progress;
 use crate::config::AgentConfig;
 use crate::layout::{self, Cluster, Host, Node};
+use crate::supervisor::ExitWatch;
 use crate::{operations, supervisor};
+
+/// An agent that has not run for this long is not being restarted.
+const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A node and its new host name or IPv4 address, written as `ID=HOST`.
 #[derive(Clone, Debug)]
@@ -46,12 +52,12 @@ impl FromStr for NewAddress {
 /// Returns the message for the operator.
 ///
 /// # Errors
-/// The addresses are invalid or the certificate cannot be reissued, and nothing was changed; or the address was not
-/// registered in time.
+/// The addresses are invalid or the certificate cannot be reissued, and nothing was changed; or the agent does not
+/// start, or the address was not registered in time.
 pub fn run(
     cluster: &Cluster,
     addresses: &[NewAddress],
-    timeout: Duration,
+    timeout: Timeout,
     progress: &mut dyn Progress,
 ) -> Result<String> {
     let known = omit_later_members(cluster, addresses, progress);
@@ -60,6 +66,7 @@ pub fn run(
     let _lock = PidFile::acquire(&cluster.data.join(operations::LOCK_FILE))
         .context("no address was changed, because another operation is in progress")?;
     let config = AgentConfig::of_node(&cluster.node_dir(id))?;
+    layout::check_listen_addresses(&cluster, id).context("no address was changed")?;
     tls::add_host(&config.tls, &config.ca_dir(), host)?;
     layout::write_members(&cluster, id)?;
     layout::save(&cluster)?;
@@ -68,35 +75,68 @@ pub fn run(
             "Node {id} registers the address {host} when it starts (`synapsedb up`)."
         ));
     }
+    let server = AgentConfig::of_node(&cluster.node_dir(id))?.postgres;
+    if server.mode == Mode::Managed && server.listen != config.postgres.listen {
+        progress.warn(&format!(
+            "postgres.listen has changed, which takes effect when PostgreSQL restarts; run `synapsedb update run \
+             --node {id}`"
+        ));
+    }
     progress.report(&format!("Restarting the agent of node {id}"));
     operations::replace_agent(&cluster, &node)?;
     // There may be no majority until the command has also run on the other hosts.
     let moves_alone = addresses.len() == 1;
-    let registered =
-        Agents::new(&cluster).wait(progress, "Registering the address", timeout, |agents| {
-            if !moves_alone {
-                return health::runs(&node).then_some(()).context("the agent does not respond");
-            }
-            let state = agents.state_now().context("no agent has a Raft leader")?;
-            let registered =
-                state.members.get(&id).and_then(|member| member.addresses.http.rsplit_once(':'));
-            ensure!(
-                registered.is_some_and(|(name, _)| name == host),
-                "the previous address is still registered"
-            );
-            health::ready(&node)
-        });
-    registered.with_context(|| {
-        format!(
-            "node {id} is configured for {host}, but is not ready; it keeps trying. Check that the other nodes can \
-             reach that address. If they have moved too, specify their addresses as well"
-        )
+    await_agent(&cluster, &node, timeout, progress, |agents| {
+        if !moves_alone {
+            return health::runs(&node).then_some(()).context("the agent does not respond");
+        }
+        let state = agents.state_now().context("no agent has a Raft leader")?;
+        let registered =
+            state.members.get(&id).and_then(|member| member.addresses.http.rsplit_once(':'));
+        ensure!(
+            registered.is_some_and(|(name, _)| name == host),
+            "the previous address is still registered"
+        );
+        health::ready(&node)
     })?;
     Ok(if moves_alone {
         format!("Node {id} is registered at {host}.")
     } else {
         format!(
             "Node {id} now uses {host}. Run the same command on the other hosts that have moved."
+        )
+    })
+}
+
+/// Waits until `check` succeeds, unless the restarted agent keeps exiting or is not started again.
+fn await_agent(
+    cluster: &Cluster,
+    node: &Node,
+    timeout: Timeout,
+    progress: &mut dyn Progress,
+    check: impl Fn(&Agents<'_>) -> Result<()>,
+) -> Result<()> {
+    let (id, host) = (node.id, node.host_name());
+    let (mut exits, mut seen_at, mut has_exited) =
+        (ExitWatch::new(cluster, node), Instant::now(), false);
+    let waited =
+        Agents::new(cluster).wait(progress, "Registering the address", timeout, |agents| {
+            let Err(why) = check(agents) else { return Ok(()) };
+            if supervisor::running_agent(cluster, node).is_some() {
+                seen_at = Instant::now();
+            }
+            has_exited = exits.keeps_exiting() || seen_at.elapsed() > ABSENCE_MAX;
+            if has_exited { Ok(()) } else { Err(why) }
+        });
+    ensure!(
+        !has_exited,
+        "node {id} is configured for {host}, but its agent has exited. Correct the cause that the agent's log reports \
+         (`synapsedb logs {id}`); the node registers the address when it starts"
+    );
+    waited.with_context(|| {
+        format!(
+            "node {id} is configured for {host}, but is not ready; it keeps trying. Check that the other nodes can \
+             reach that address. If they have moved too, specify their addresses as well"
         )
     })
 }

@@ -23,6 +23,7 @@ use synapsedb_core::stall::Work;
 use tokio::process::Child;
 
 use crate::config::AgentConfig;
+use crate::layout::ports::{self, PortConflict};
 use crate::layout::{Cluster, Node};
 use crate::workspace::Workspace;
 
@@ -89,6 +90,24 @@ pub fn running(cluster: &Cluster) -> Option<Process> {
 /// The agent of a node, if one runs.
 pub fn running_agent(cluster: &Cluster, node: &Node) -> Option<Process> {
     pid_file::holder(&cluster.node_dir(node.id).join("agent.pid"))
+}
+
+/// The ports that `nodes` need on this host and that are in use, except by those nodes. `split` is the port of the
+/// split endpoint.
+pub fn port_conflicts(cluster: &Cluster, nodes: &[&Node], split: Option<u16>) -> Vec<PortConflict> {
+    let is_running = |node: &&&Node| {
+        running_agent(cluster, node).is_some()
+            || synapsedb_cluster::postgres::is_running(&cluster.node_dir(node.id).join("pgdata"))
+    };
+    let running: Vec<_> = nodes.iter().filter(is_running).map(|node| node.id).collect();
+    let plan = ports::Plan {
+        read: cluster.read_port,
+        write: cluster.write_port,
+        split,
+        stats: ports::stats(cluster.port_base),
+        nodes: nodes.iter().map(|node| (node.id, node.ports)).collect(),
+    };
+    plan.taken(&running)
 }
 
 /// Blocks until a supervisor or an agent has exited, unless the shutdown of this host's servers stalls for `limit`.

@@ -249,7 +249,12 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
     Report {
         verdict,
         reasons,
-        warnings: nodes.iter().find_map(unshared_backups).into_iter().collect(),
+        warnings: nodes
+            .iter()
+            .find_map(unshared_backups)
+            .into_iter()
+            .chain(nodes.iter().filter_map(missing_heartbeats))
+            .collect(),
         notes: unoptimized_agents(&nodes).into_iter().collect(),
         hints: hints::collect(cluster, &nodes),
         data: cluster.data.display().to_string(),
@@ -288,6 +293,16 @@ fn takeover(node: &NodeReport) -> Option<TakeoverStatus> {
 
 fn unshared_backups(node: &NodeReport) -> Option<String> {
     component(node.status.as_ref()?, "backup")?["unshared"].as_str().map(str::to_owned)
+}
+
+fn missing_heartbeats(node: &NodeReport) -> Option<String> {
+    (node.ready && node.gossip.as_deref() == Some("down")).then(|| {
+        format!(
+            "node {} runs, but another node receives no heartbeats from it, which can prevent failover; check \
+             gossip.listen, and that UDP passes on the port for peer connections",
+            node.id
+        )
+    })
 }
 
 /// Names the agents that report an unoptimized build, which need not be the build of this command.

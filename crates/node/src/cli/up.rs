@@ -1,6 +1,7 @@
 //! `synapsedb up`: starts a cluster, creating it first if necessary.
 
 use std::fs::OpenOptions;
+use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_core::ids::NodeId;
 use synapsedb_ops::client::wait::ClusterWait;
 use synapsedb_ops::config::AgentConfig;
-use synapsedb_ops::layout::{self, Cluster, Node, ports};
+use synapsedb_ops::layout::{self, Cluster, Node};
 use synapsedb_ops::operations::local_restore;
 use synapsedb_ops::supervisor::{self, ExitWatch};
 
@@ -51,7 +52,7 @@ pub(super) struct Arguments {
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     // Checked before anything is created: without a server there is nothing to run.
     let known = layout::find(&arguments.options.data.path()?)?;
-    if known.is_none_or(|known| !known.here().is_empty()) {
+    if known.is_none_or(|known| !local_nodes(&known).is_empty()) {
         Binaries::find(arguments.options.bin_dir.as_deref(), None)?;
     }
     let (cluster, made) = arguments.options.find_or_create()?;
@@ -70,6 +71,8 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     if cluster.here().is_empty() {
         report_moved_nodes(&cluster);
+    }
+    if local_nodes(&cluster).is_empty() {
         report_removed_nodes(&cluster);
         super::eprint_line(format_args!(
             "All nodes are on other hosts and must be started there; waiting for them."
@@ -104,14 +107,34 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     foreground(&cluster, timeout)
 }
 
+/// The nodes that the supervisor starts, either immediately or as soon as their DNS records are current.
+fn local_nodes(cluster: &Cluster) -> Vec<&Node> {
+    let here = cluster.here();
+    if !here.is_empty() {
+        return here;
+    }
+    cluster.nodes.iter().filter(|node| has_run_here(cluster, node) && has_dns_name(node)).collect()
+}
+
+fn has_run_here(cluster: &Cluster, node: &Node) -> bool {
+    cluster.node_dir(node.id).join("raft").exists()
+}
+
+fn has_dns_name(node: &Node) -> bool {
+    node.host_name().parse::<IpAddr>().is_err()
+}
+
 /// Names the nodes that have run in this directory, but whose address the host does not have.
 fn report_moved_nodes(cluster: &Cluster) {
-    for node in cluster.nodes.iter().filter(|node| cluster.node_dir(node.id).join("raft").exists())
-    {
+    for node in cluster.nodes.iter().filter(|node| has_run_here(cluster, node)) {
         let (id, host) = (node.id, node.host_name());
+        let problem = if has_dns_name(node) {
+            format!("starts as soon as {host} resolves to an address of this host. If the name")
+        } else {
+            format!("cannot start here: {host} is not an address of this host. If the address")
+        };
         super::eprint_line(format_args!(
-            "Node {id} cannot start here: {host} is not an address of this host. If the address has changed, run \
-             `synapsedb node set-address {id}=HOST`, then repeat this command."
+            "Node {id} {problem} has changed, run `synapsedb node set-address {id}=HOST`, then repeat this command."
         ));
     }
 }
@@ -251,23 +274,8 @@ fn is_attached(cluster: &Cluster, node: &Node) -> bool {
 }
 
 fn refuse_taken_ports(cluster: &Cluster) -> Result<()> {
-    let here = cluster.here();
-    let running: Vec<_> = here
-        .iter()
-        .filter(|node| {
-            supervisor::running_agent(cluster, node).is_some()
-                || synapsedb_cluster::postgres::is_running(
-                    &cluster.node_dir(node.id).join("pgdata"),
-                )
-        })
-        .map(|node| node.id)
-        .collect();
-    let nodes = here.iter().map(|node| (node.id, node.ports)).collect();
-    let stats = ports::stats(cluster.port_base);
-    let (read, write) = (cluster.read_port, cluster.write_port);
-    let split = endpoints::split_port(cluster);
-    let plan = ports::Plan { read, write, split, stats, nodes };
-    let mut taken = plan.taken(&running);
+    let here = local_nodes(cluster);
+    let mut taken = supervisor::port_conflicts(cluster, &here, endpoints::split_port(cluster));
     for node in here.iter().filter(|node| is_attached(cluster, node)) {
         taken.retain(|conflict| conflict.port != node.ports.postgres);
     }
@@ -303,7 +311,7 @@ fn wait_with(
     let mut wait = ClusterWait::new(cluster, timeout);
     let mut progress = Progress::start("Waiting for the agents");
     // Nodes on other hosts may be down: a starting host does not wait for them.
-    let here = cluster.here();
+    let here = local_nodes(cluster);
     let nodes = if here.is_empty() { cluster.nodes.iter().collect() } else { here };
     let mut exits: Vec<_> = nodes.iter().map(|node| ExitWatch::new(cluster, node)).collect();
     loop {

@@ -50,6 +50,13 @@ async fn join_after_mistakes(hosts: &HostCluster) -> String {
     hosts.set_address(2, 7).unwrap();
     hosts.run(2, &["node", "set-address", &format!("2={}", address(7))]).await;
     hosts.run(3, &["node", "join", "--token", &file, "--no-start"]).await;
+    let config = hosts.data(3).join("node-3/agent.toml");
+    let valid = std::fs::read_to_string(&config).unwrap();
+    // Only the agent reads the gossip key.
+    std::fs::write(&config, valid.replace("gossip.key", "missing.key")).unwrap();
+    let error = attempt(None).await.unwrap_err();
+    assert!(error.contains("keeps exiting"), "{error}");
+    std::fs::write(&config, valid).unwrap();
     attempt(None).await.unwrap();
     hosts.wait_healthy(1).await;
     file
@@ -111,4 +118,14 @@ async fn nodes_move_individually_all_together_and_through_dns() {
     renumber(&hosts, 20);
     check_service(&hosts, 3).await;
     assert_eq!(agents(), before);
+    start_before_dns_is_current(&hosts).await;
+}
+
+async fn start_before_dns_is_current(hosts: &HostCluster) {
+    hosts.run(3, &["down"]).await;
+    hosts.set_address(3, 13).unwrap();
+    let error = hosts.try_run(3, &["up", "--detach", "--timeout", "1"]).await.unwrap_err();
+    assert!(error.contains("starts as soon as db3.test resolves"), "{error}");
+    hosts.set_names(&[("db1.test", 21), ("db2.test", 22), ("db3.test", 13)]).unwrap();
+    hosts.wait_healthy(3).await;
 }

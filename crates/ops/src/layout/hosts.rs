@@ -81,6 +81,13 @@ pub(super) fn moved(address: &str, from: &str, to: &str) -> Option<String> {
     (host == from).then(|| format!("{to}:{port}"))
 }
 
+/// The addresses of this host to which a name or an address resolves.
+pub(super) fn local_addresses(host: &str) -> impl Iterator<Item = std::net::IpAddr> + use<> {
+    let addresses = (host, 0).to_socket_addrs().into_iter().flatten();
+    // Binding fails for an address of another host.
+    addresses.filter(|address| UdpSocket::bind(address).is_ok()).map(|address| address.ip())
+}
+
 impl Node {
     /// The name or address of the agent's host.
     pub fn host_name(&self) -> &str {
@@ -89,11 +96,7 @@ impl Node {
 
     /// Whether the node runs on this host.
     pub fn is_here(&self) -> bool {
-        let Some(host) = &self.host else { return true };
-        let addresses = (host.agent.as_str(), 0).to_socket_addrs();
-        // Binding fails for an address of another host.
-        addresses
-            .is_ok_and(|mut addresses| addresses.any(|address| UdpSocket::bind(address).is_ok()))
+        self.host.as_ref().is_none_or(|host| local_addresses(&host.agent).next().is_some())
     }
 
     /// `host:port` of one of its agent's ports.

@@ -1,7 +1,7 @@
 //! Writes the zones and priorities that a command specifies into the nodes' `agent.toml`.
 
 use anyhow::{Context as _, Result, ensure};
-use synapsedb_cluster::os::files::write_atomic;
+use synapsedb_cluster::os::files::rewrite_atomic;
 use synapsedb_cluster::os::pid_file;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::zone::Zone;
@@ -69,7 +69,7 @@ impl LabelOptions {
                 changes.push((path, after));
             }
         }
-        changes.iter().try_for_each(|(path, text)| write_atomic(path, text.as_bytes(), 0o644))
+        changes.iter().try_for_each(|(path, text)| rewrite_atomic(path, text.as_bytes()))
     }
 
     fn edited(&self, text: &str, index: usize) -> Result<String> {

@@ -27,6 +27,7 @@ use synapsedb_core::state::{ClusterState, MemberStatus};
 pub use create::{TlsFiles, init};
 pub use hosts::{Host, InvalidHost};
 pub use labels::LabelOptions;
+pub(crate) use node_files::check_listen_addresses;
 pub use node_files::{identity, prepare_node, save, write_bin_dir, write_identity, write_members};
 pub(crate) use node_files::{lock_directory, remove_node};
 pub use ports::Ports;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use rustix::fs::{FlockOperation, flock};
-use synapsedb_cluster::os::files::{write_atomic, write_json};
+use synapsedb_cluster::os::files::{rewrite_atomic, write_atomic, write_json};
 use synapsedb_cluster::os::pid_file;
 use synapsedb_core::ids::{Incarnation, NodeId};
 
@@ -116,6 +116,19 @@ pub fn write_members(cluster: &Cluster, node: NodeId) -> Result<()> {
     edit_configuration(cluster, node, |text| agent_toml::with_members(text, cluster))
 }
 
+/// Checks that this host has the addresses on which a node would listen after [`write_members`].
+pub(crate) fn check_listen_addresses(cluster: &Cluster, node: NodeId) -> Result<()> {
+    let path = cluster.node_dir(node).join("agent.toml");
+    let text = std::fs::read_to_string(&path)
+        .with_context(|| format!("could not read {}", path.display()))?;
+    let check = || {
+        let text = agent_toml::with_members(&text, cluster)?;
+        agent_toml::check_listen_addresses(&text)?;
+        agent_toml::check_api_address(&text, cluster.node(node.get())?.host_name())
+    };
+    check().with_context(|| path.display().to_string())
+}
+
 /// Sets the directory of PostgreSQL's binaries in a node's `agent.toml`.
 ///
 /// # Errors
@@ -137,7 +150,7 @@ fn edit_configuration(
     let text = std::fs::read_to_string(&path)
         .with_context(|| format!("could not read {}", path.display()))?;
     let text = edit(&text).with_context(|| format!("{} is corrupt", path.display()))?;
-    write_atomic(&path, text.as_bytes(), 0o644)
+    rewrite_atomic(&path, text.as_bytes())
 }
 
 /// Reads a node's `identity.json`.

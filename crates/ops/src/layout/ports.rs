@@ -1,7 +1,8 @@
 //! Assigns the ports of a single-host cluster, and finds the process that is using a port.
 
 use std::fmt;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Result, bail};
@@ -151,6 +152,20 @@ impl Plan {
         let wanted = self.all().into_iter().filter(|(port, _)| !ours(*port) && !is_free(*port));
         wanted.map(|(port, purpose)| PortConflict { port, purpose, holder: holder(port) }).collect()
     }
+}
+
+/// The addresses that another process uses, each with its purpose.
+pub fn conflicts(listeners: &[(&str, SocketAddr)]) -> Vec<PortConflict> {
+    let is_taken = |address| {
+        TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    };
+    let taken = listeners.iter().filter(|(_, address)| is_taken(address));
+    let conflict = |(purpose, address): &(&str, SocketAddr)| PortConflict {
+        port: address.port(),
+        purpose: (*purpose).to_owned(),
+        holder: holder(address.port()),
+    };
+    taken.map(conflict).collect()
 }
 
 /// Whether 127.0.0.1 with this port can be listened on, TCP and UDP.

@@ -32,6 +32,9 @@ pub struct JoinToken {
     node: NodeId,
     /// The source node, whose server is copied.
     source: NodeId,
+    /// Whether the operator has chosen the source. Tokens of earlier releases lack this field.
+    #[serde(default)]
+    is_source_explicit: bool,
     /// The password of the agent's role on the copy.
     source_password: String,
     /// The files of the directory `tls`, by their names.
@@ -46,9 +49,12 @@ pub struct AcceptedToken {
     pub node: NodeId,
     /// The source node, whose server is copied.
     pub source: NodeId,
+    /// Whether the operator has chosen the source.
+    pub is_source_explicit: bool,
 }
 
-/// Creates the token of `node` on `host`, which copies `source`. The agent's role gets the password of node `local`.
+/// Creates the token of `node` on `host`, which copies `source`, or by default node `local`. The agent's role gets the
+/// password of node `local`.
 ///
 /// # Errors
 /// The password of `local` is not on this host.
@@ -56,7 +62,7 @@ pub fn create_token(
     cluster: &Cluster,
     node: NodeId,
     host: Host,
-    source: NodeId,
+    source: Option<NodeId>,
     local: NodeId,
     tls: TlsFiles,
 ) -> Result<String> {
@@ -76,7 +82,16 @@ pub fn create_token(
         database: None,
         cluster_dir: cluster.data.clone(),
     });
-    let token = JoinToken { format: FORMAT, cluster: grown, node, source, source_password, tls };
+    let (is_source_explicit, source) = (source.is_some(), source.unwrap_or(local));
+    let token = JoinToken {
+        format: FORMAT,
+        cluster: grown,
+        node,
+        source,
+        is_source_explicit,
+        source_password,
+        tls,
+    };
     Ok(serde_json::to_string(&token)?)
 }
 
@@ -115,7 +130,8 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     let text = text.trim_start_matches('\u{feff}').trim();
     let token: JoinToken = serde_json::from_str(text)
         .context("invalid join token; create one with `synapsedb node token` and copy all of it")?;
-    let JoinToken { format, mut cluster, node, source, source_password, tls } = token;
+    let JoinToken { format, mut cluster, node, source, is_source_explicit, source_password, tls } =
+        token;
     if format != FORMAT {
         bail!(
             "the token has format {format}, but this version supports format {FORMAT}: use the same version on all \
@@ -126,7 +142,7 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
         Some(found) if found.cluster_id == cluster.cluster_id && found.node_dir(node).is_dir() => {
             // The server has its password, and the token's addresses might be outdated.
             if found.node_dir(node).join("pgdata").exists() {
-                return Ok(AcceptedToken { cluster: found, node, source });
+                return Ok(AcceptedToken { cluster: found, node, source, is_source_explicit });
             }
         }
         // The host can have belonged to the cluster before.
@@ -163,7 +179,7 @@ pub fn accept_token(text: &str, data: &Path) -> Result<AcceptedToken> {
     let password = cluster.node_dir(node).join("secrets/agent.password");
     write_atomic(&password, source_password.trim().as_bytes(), 0o600)?;
     write_json(&data.join(CLUSTER_FILE), &cluster, 0o600)?;
-    Ok(AcceptedToken { cluster, node, source })
+    Ok(AcceptedToken { cluster, node, source, is_source_explicit })
 }
 
 /// Keeps an agent from initializing an empty server for a node whose join was interrupted, for example by a reboot.

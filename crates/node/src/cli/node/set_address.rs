@@ -4,10 +4,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use synapsedb_cluster::runtime::wait::Timeout;
 use synapsedb_ops::set_address::{self, NewAddress};
 
 use crate::cli::progress::Progress;
 use crate::cli::{DataDir, print_line};
+
+/// The time allowed without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The arguments of `node set-address`.
 #[derive(clap::Args)]
@@ -17,9 +21,9 @@ pub(in crate::cli) struct Arguments {
     host: Vec<NewAddress>,
     #[command(flatten)]
     data: DataDir,
-    /// Maximum time to wait for the registration, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
-    timeout: u64,
+    /// Maximum time to wait for the registration, in seconds [default: 120 seconds without progress]
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<u64>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
@@ -27,7 +31,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         set_address::run(
             &arguments.data.cluster()?,
             &arguments.host,
-            Duration::from_secs(arguments.timeout),
+            Timeout::explicit_or(arguments.timeout, STALL_TIMEOUT),
             progress,
         )
     })?);

@@ -16,7 +16,7 @@ pub(in crate::cli) struct Arguments {
     /// Host name or address at which the other nodes reach the joining host
     #[arg(long, value_name = "HOST")]
     host: Host,
-    /// Node to copy [default: the first node of this host]
+    /// Node to copy [default: the node of this host, unless it is suspect or incomplete]
     #[arg(long, value_name = "N")]
     source: Option<NodeId>,
     /// Omit the certificate, so that the joining host writes a signing request for an offline CA
