@@ -39,16 +39,35 @@ pub(crate) async fn find(
     place: Placement,
     deadline: Instant,
 ) -> Result<Rc<Address>, RouteError> {
-    let positions = routes.query_positions(reading).await;
+    let mut positions = routes.query_positions(reading).await;
+    // The previous node reports commits that it has not sent yet. If it then fails, no other node can reach them.
+    if let Some(home) = reading.home.filter(|home| positions.get(home).is_some_and(Result::is_ok)) {
+        tokio::select! {
+            biased;
+            found = find_at(routes, reading, &place, &positions, deadline) => return found,
+            () = routes.await_away(home) => {}
+        }
+        positions = routes.query_positions(reading).await;
+    }
+    find_at(routes, reading, &place, &positions, deadline).await
+}
+
+async fn find_at(
+    routes: &Rc<Routes>,
+    reading: &ReadState,
+    place: &Placement,
+    positions: &Positions,
+    deadline: Instant,
+) -> Result<Rc<Address>, RouteError> {
     let (preferred, mut others) = match place {
         Placement::Preferred(address) => {
             let mut others = routes.readers_but(address.node, &reading.database);
             others.retain(|other| routes.check_sound(reading, other.node).is_ok());
-            (address, others)
+            (Rc::clone(address), others)
         }
-        Placement::Only(address) => (address, Vec::new()),
+        Placement::Only(address) => (Rc::clone(address), Vec::new()),
     };
-    let sight = RequiredPositions::new(routes, reading, &positions)?;
+    let sight = RequiredPositions::new(routes, reading, positions)?;
     let first = preferred.node;
     if sight.at(preferred.node).is_empty() {
         return Ok(preferred);

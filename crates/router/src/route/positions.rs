@@ -64,6 +64,16 @@ impl Routes {
         positions
     }
 
+    /// Returns once a member can no longer be queried.
+    pub(super) async fn await_away(&self, node: NodeId) {
+        let mut view = self.cluster.view.clone();
+        while away(&self.cluster, node).is_none() {
+            if view.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     async fn query_member(
         self: &Rc<Self>,
         database: &str,
