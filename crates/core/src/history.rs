@@ -34,7 +34,7 @@ use run::Record;
 pub use run::{Merge, MergedRun};
 pub use storage::{Extent, Overflow, Storage};
 pub use truncates::TruncatedWrites;
-pub use undecoded::UndecodedVisibility;
+pub use undecoded::{MissingCommit, UndecodedVisibility};
 pub use unseen::Stamp;
 use write_store::WriteStore;
 pub use writes::KnownWrite;
@@ -276,6 +276,8 @@ impl History {
     ///
     /// A replicated row cannot distinguish two transactions of one origin in the same microsecond. The earlier one is
     /// assumed, so that no false conflict is reported.
+    ///
+    /// A local commit that is reported as concurrent without an LSN may have been pruned; see [`Self::missing_commit`].
     pub fn seen(
         &self,
         here: NodeId,

@@ -156,7 +156,7 @@ impl Catalog {
             |name| keys.policy.is_some() || relation.columns.iter().any(|it| it.name == name);
         let mut dropped = Vec::new();
         for row in &rows {
-            let (change, seen) = (text(row, 0)?, self.has_seen_alteration(pipeline, row)?);
+            let (change, seen) = (text(row, 0)?, self.has_seen_alteration(pipeline, row).await?);
             if let Some(name) = change.strip_prefix('-') {
                 dropped.push(DroppedColumn { name: name.to_owned(), seen });
             } else if !seen && change.strip_prefix('=').is_none_or(is_relevant) {
@@ -168,7 +168,11 @@ impl Catalog {
     }
 
     /// Whether the open transaction had seen the transaction in a row of `alterations.sql`.
-    fn has_seen_alteration(&self, pipeline: &Pipeline<'_>, row: &[Option<Bytes>]) -> Result<bool> {
+    async fn has_seen_alteration(
+        &self,
+        pipeline: &mut Pipeline<'_>,
+        row: &[Option<Bytes>],
+    ) -> Result<bool> {
         let (Some(_), Some(header)) = (&row[3], pipeline.input.header()) else { return Ok(true) };
         let (xid, roident, unix_us): (u32, u32, i64) =
             (text(row, 1)?.parse()?, text(row, 2)?.parse()?, text(row, 3)?.parse()?);
@@ -182,7 +186,8 @@ impl Catalog {
         };
         let xid = (writer == here && roident == 0).then_some(xid);
         let (vector, time) = (&header.vector, Timestamp::from_unix_us(unix_us));
-        Ok(pipeline.recent.history().seen(here, vector, writer, time, xid) == Visibility::Covered)
+        let seen = pipeline.flusher.seen(pipeline.recent, vector, writer, time, xid).await?;
+        Ok(seen == Visibility::Covered)
     }
 }
 

@@ -110,8 +110,14 @@ impl<'a> Pipeline<'a> {
 
     /// Prepares those of [`STATEMENTS`] whose names are selected.
     pub(crate) fn prepare_statements(&mut self, selects: impl Fn(&str) -> bool) -> Result<()> {
-        let mut selected = STATEMENTS.iter().filter(|(name, _)| selects(name));
-        selected.try_for_each(|(name, sql)| self.session.prepare(name, sql))
+        for (name, sql) in STATEMENTS.iter().filter(|(name, _)| selects(name)) {
+            match *name {
+                // Parsing it takes the definition lock, whose holder can be waiting for a probe.
+                "share_definitions" => self.session.prepare_lazily(name, sql),
+                _ => self.session.prepare(name, sql)?,
+            }
+        }
+        Ok(())
     }
 
     /// Discards the transactions in flight, and returns the names of the statements that were not prepared.

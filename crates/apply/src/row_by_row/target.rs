@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use synapsedb_core::change::Value;
-use synapsedb_core::history::Writer;
+use synapsedb_core::history::{Visibility, Writer};
+use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::time::Timestamp;
 use synapsedb_core::version::{RowVersion, VersionVector};
 use synapsedb_replica::queries;
 use synapsedb_replica::recent::RecentWrites;
@@ -64,6 +66,16 @@ impl<'t> Target<'t> {
     /// See [`WalFlusher::await_decoded`].
     pub(super) async fn await_decoded(&mut self) -> ChangeResult<()> {
         Ok(self.flusher.await_decoded(self.recent).await?)
+    }
+
+    /// See [`WalFlusher::seen`].
+    pub(super) async fn seen(
+        &mut self,
+        writer: NodeId,
+        time: Timestamp,
+        xid: Option<u32>,
+    ) -> ChangeResult<Visibility> {
+        Ok(self.flusher.seen(self.recent, &self.header.vector, writer, time, xid).await?)
     }
 
     /// Runs a statement as the agent.

@@ -119,7 +119,7 @@ async fn delete_by_writer(target: &mut Target<'_>) -> ChangeResult<()> {
     let sql = quote::fill(include_str!("sql/table_writers.sql"), &parts);
     let (mut seen, mut uncertain) = (Vec::new(), HashMap::new());
     for row in target.query_table(&sql, &[], statement::VALUES_FROM).await?.rows {
-        let (version, is_concurrent, _) = writer_of(target, &row)?;
+        let (version, is_concurrent, _) = writer_of(target, &row).await?;
         let xmin = text(&row, 0)?.to_owned();
         if !is_concurrent {
             seen.push(xmin);

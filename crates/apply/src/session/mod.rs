@@ -256,6 +256,12 @@ impl ApplySession {
         Ok(())
     }
 
+    /// Prepares a statement when it is first executed.
+    pub(crate) fn prepare_lazily(&mut self, name: &str, sql: &str) {
+        self.named
+            .insert(name.to_owned(), NamedStatement { sql: sql.to_owned(), is_intact: false });
+    }
+
     /// Executes a prepared statement.
     pub(crate) fn execute(
         &mut self,

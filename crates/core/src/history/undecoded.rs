@@ -1,7 +1,41 @@
-//! Tracks what was visible to the local transactions that have not been decoded from the WAL yet.
+//! Local transactions that have not been decoded from the WAL yet: which they are, and what was visible to them.
 
+use super::{Commits, History, INVERSION_US};
+use crate::ids::NodeId;
 use crate::lsn::Lsn;
+use crate::time::Timestamp;
 use crate::version::VersionVector;
+
+/// Why the history lacks a recent local commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingCommit {
+    /// It has not been decoded, so no other node has seen it.
+    Undecoded,
+    /// It has been pruned, so every member has seen it.
+    Pruned,
+    /// Either is possible, because commit timestamps are only almost in WAL order. The commit has been pruned if it is
+    /// still missing after the WAL has been decoded.
+    Ambiguous,
+}
+
+impl History {
+    /// Classifies a local commit for which [`History::seen`] knows no LSN. `decoded_at` is a time at which the WAL
+    /// ended at a position that has since been decoded.
+    pub fn missing_commit(
+        &self,
+        here: NodeId,
+        time: Timestamp,
+        decoded_at: Option<Timestamp>,
+    ) -> MissingCommit {
+        if self.commits.get(&here).and_then(Commits::last).is_none_or(|last| time > last.time) {
+            MissingCommit::Undecoded
+        } else if decoded_at.is_some_and(|decoded_at| decoded_at.us_since(time) >= INVERSION_US) {
+            MissingCommit::Pruned
+        } else {
+            MissingCommit::Ambiguous
+        }
+    }
+}
 
 /// The version vector that every undecoded local transaction has seen. A remote write must be retained until this
 /// vector covers it, even if all peers saw it long ago, because such a transaction might be concurrent with it.
@@ -31,8 +65,28 @@ impl UndecodedVisibility {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::super::Visibility;
+    use super::super::tests::{commit, node, vector};
     use super::*;
-    use crate::ids::NodeId;
+
+    #[test]
+    fn a_missing_commit_before_the_last_one_may_have_been_pruned() {
+        let mut history = History::new(10);
+        for lsn in 1..=100 {
+            history.committed(node(1), commit(lsn, i64::try_from(lsn).unwrap()), &vector(&[]));
+        }
+        let all = vector(&[(1, 100)]);
+        history.forget(&all, usize::MAX);
+        let seen = history.seen(node(1), &all, node(1), Timestamp(5), Some(5));
+        assert_eq!(seen, Visibility::Concurrent(None));
+        let missing = |time, decoded_at: Option<i64>| {
+            history.missing_commit(node(1), Timestamp(time), decoded_at.map(Timestamp))
+        };
+        assert_eq!(missing(5, None), MissingCommit::Ambiguous);
+        assert_eq!(missing(5, Some(200)), MissingCommit::Ambiguous);
+        assert_eq!(missing(5, Some(5 + INVERSION_US)), MissingCommit::Pruned);
+        assert_eq!(missing(101, None), MissingCommit::Undecoded);
+    }
 
     #[test]
     fn applied_transactions_count_as_seen_once_the_preceding_wal_is_decoded() {

@@ -203,6 +203,36 @@ async fn causally_ordered_writes_do_not_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_last_writes_of_a_node_do_not_conflict_after_they_are_pruned_from_the_history() {
+    let cluster = binary().cluster(3).await;
+    let (writer, deleter, updater) = (cluster.node(1), cluster.node(2), cluster.node(3));
+    writer.sql("create table pruned (id int primary key, v text)").await;
+    let inserts = "for n in 1..300 loop insert into pruned values (n); commit; end loop";
+    writer.sql(&format!("do $$ begin {inserts}; end $$")).await;
+    cluster.all_show("select count(*) from pruned", &["300"]).await;
+    // A commit tells the other nodes what its origin has seen.
+    deleter.sql("insert into pruned values (-2)").await;
+    cluster.all_show("select count(*) from pruned", &["301"]).await;
+    updater.sql("insert into pruned values (-3)").await;
+    cluster.all_show("select count(*) from pruned", &["302"]).await;
+    eventually("the writer has pruned its history", NOTICED, async || {
+        let retained = writer.metric("synapsedb_replication_remembered_writes", "").await;
+        if retained < 100.0 { Ok(()) } else { Err(format!("{retained} entries")) }
+    })
+    .await;
+
+    // With one real conflict, the writer of every deleted row is examined.
+    deleter.pause_idle_agent().await;
+    updater.sql("update pruned set v = 'concurrent' where id = -3").await;
+    let is_applied = async || writer.shows("select count(v) from pruned", &["1"]).await;
+    eventually("the update is applied", NOTICED, is_applied).await;
+    deleter.sql("delete from pruned").await;
+    deleter.resume();
+    cluster.all_show("select count(*) from pruned", &["0"]).await;
+    assert_eq!(writer.rows("select count(*) from synapsedb.conflict").await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_row_that_cannot_be_applied_is_quarantined_and_replication_continues() {
     let (cluster, _turn) = cluster().await;
     cluster.node(1).sql("create table checked (id int primary key, v int)").await;

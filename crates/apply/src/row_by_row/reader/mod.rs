@@ -124,7 +124,7 @@ impl RowReader {
         let (xmin, json) = (text(&row, 0)?.to_owned(), text(&row, 3).ok().map(str::to_owned));
         let (version, concurrent, undecoded) = match text(&row, 5)? {
             "true" => writer_before(target, &row).await?,
-            _ => match writer_of(target, &row)? {
+            _ => match writer_of(target, &row).await? {
                 (Some(stamp), true, false) if target.plan.has_node_origin(&row)? => {
                     let (version, concurrent) = writer_in_group(target, &row, stamp)?;
                     (version, concurrent, false)
@@ -145,8 +145,8 @@ impl RowReader {
 
 /// Who wrote a row, whether the open transaction and the writer had not seen each other, and whether the writer is
 /// of this node and has not been decoded yet.
-pub(super) fn writer_of(
-    target: &Target<'_>,
+pub(super) async fn writer_of(
+    target: &mut Target<'_>,
     row: &[Option<Bytes>],
 ) -> ChangeResult<(Option<RowVersion>, bool, bool)> {
     let incoming = target.incoming();
@@ -180,9 +180,7 @@ pub(super) fn writer_of(
     // The history cannot tell a global transaction that is not decoded yet from an old commit.
     let seen = match xid.is_some() && target.recent.branches.is_undecoded(commit_time) {
         true => Visibility::Concurrent(None),
-        false => {
-            target.recent.history().seen(here, &target.header.vector, writer, commit_time, xid)
-        }
+        false => target.seen(writer, commit_time, xid).await?,
     };
     let (lsn, concurrent) = match seen {
         Visibility::Covered => (Lsn::ZERO, false),

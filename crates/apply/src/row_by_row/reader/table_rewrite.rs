@@ -31,7 +31,7 @@ pub(super) async fn writer_before(
     match writers.of(digest) {
         Some(version) => Ok((Some(version), !target.writer().has_seen(&version), false)),
         // The retried change is older than the spools. The rewrite is then the best estimate of the hidden writer.
-        None if pruned => writer_of(target, row),
+        None if pruned => writer_of(target, row).await,
         None => Ok((None, false, false)),
     }
 }
