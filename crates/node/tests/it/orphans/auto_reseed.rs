@@ -93,9 +93,11 @@ async fn reseed_survives_a_kill_at_each_step() {
         let worker = fs::read_to_string(old.folder().join("task.pid")).unwrap();
         let worker = worker.split_whitespace().next().unwrap().parse().unwrap();
         old.kill_agent();
+        // A second worker can be waiting for the task's lock, and reach the next step right after the kill.
+        process::send(worker, Signal::STOP);
+        release_step(old);
         process::send(worker, Signal::KILL);
         assert!(process::wait_gone(worker, NOTICED));
-        release_step(old);
         if killed.contains("Catching") {
             old.set_failpoints("");
         }
