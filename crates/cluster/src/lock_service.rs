@@ -87,7 +87,7 @@ pub struct RowLock {
     pub table: String,
     /// The key, as `synapsedb.lock_sql()` computes it.
     pub key: String,
-    /// From 1 for `FOR KEY SHARE` to 4 for `FOR UPDATE`.
+    /// From 1 for `FOR KEY SHARE` to 4 for `FOR UPDATE`, or 5 for `ROW EXCLUSIVE` on the table.
     pub mode: u8,
     /// Whether the request waits for other transactions.
     pub waits: bool,

@@ -122,4 +122,7 @@ pub struct Key {
     /// The same for writing them.
     #[serde(default)]
     pub has_local_writes: bool,
+    /// Whether any table has a deferrable constraint. Earlier releases accept new fields only in a key.
+    #[serde(default)]
+    pub has_deferrable_checks: bool,
 }

@@ -170,6 +170,16 @@ impl Analysis {
             || lacks_shards && !is_listed()
     }
 
+    /// Whether the server has resolved it.
+    pub fn is_resolved(&self) -> bool {
+        self.is_resolved
+    }
+
+    /// The unqualified names of its relations and routines.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.references.names.iter()
+    }
+
     /// Whether it names the tables, or an object that may use them.
     pub fn may_have_uses(&self) -> bool {
         self.has_uses() || self.references.is_opaque

@@ -7,8 +7,8 @@
 //! refused, and the server rejects every read that the [`Permit`] does not cover.
 //!
 //! **Layers:** `collation` · `parameters` · `refusal` ← `encoding` · `expression` · `names` · `tokens` ← `scope` ←
-//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `aliases` · `queue` ← `analysis` ←
-//! `cache` · `resolution` · `rewrite` · `unguarded` ← `permit`
+//! `grouping` · `origins` · `plan` · `system_columns` ← `references` · `pushdown` ← `aliases` · `queue` ·
+//! `restriction` ← `analysis` ← `cache` · `resolution` · `rewrite` · `unguarded` ← `permit`
 
 mod aliases;
 mod analysis;
@@ -27,6 +27,7 @@ mod queue;
 mod references;
 mod refusal;
 mod resolution;
+mod restriction;
 mod rewrite;
 mod scope;
 mod system_columns;
@@ -42,5 +43,6 @@ pub use parameters::{Parameter, Parameters};
 pub use permit::Permit;
 pub use refusal::Refusal;
 pub use resolution::PlanRequest;
+pub use restriction::{Agreement, Circumstances};
 pub use rewrite::Execution;
 pub use unguarded::{Unguarded, check_fast_path, check_replication};

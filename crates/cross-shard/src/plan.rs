@@ -24,6 +24,8 @@ pub(crate) struct Selection {
     pub(crate) fallback: String,
     /// An ORDER BY clause, which can be empty, and how many rows are needed in that order.
     pub(crate) first: Option<(String, i64)>,
+    /// Whether the condition is the whole filter of one scan.
+    pub(crate) is_exact: bool,
 }
 
 /// A scan of a partially stored table.
@@ -68,7 +70,8 @@ struct Printer<'a> {
 impl Selection {
     /// All rows of the shards, or none.
     pub(crate) fn constant(shards: ShardSet, value: bool) -> Self {
-        Self { shards, condition: value.to_string(), fallback: value.to_string(), first: None }
+        let (condition, fallback) = (value.to_string(), value.to_string());
+        Self { shards, condition, fallback, first: None, is_exact: false }
     }
 
     pub(crate) fn union<'a>(parts: impl Iterator<Item = &'a Self>, keeps_limits: bool) -> Self {
@@ -92,6 +95,7 @@ impl Selection {
             shards: parts.iter().fold(ShardSet::default(), |all, part| all.with(part.shards)),
             condition: format!("(false{})", String::from_iter(parts.into_iter().map(condition))),
             first: None,
+            is_exact: false,
         }
     }
 }
@@ -136,7 +140,7 @@ impl<'a> Reader<'a, '_> {
         for conjunct in node["Filter"].as_str().map(conjuncts).unwrap_or_default() {
             let node = parse("where", conjunct, "where_clause");
             match printer.print(&node).filter(|_| is_complete || !expression::may_fail(&node)) {
-                Some(_) if !self.collations.preserves_condition(&node) => {
+                Some(_) if !self.collations.preserves_condition(table, &node) => {
                     (first, is_complete, lacks_collation) = (None, false, true);
                 }
                 Some(sql) => {
@@ -150,7 +154,8 @@ impl<'a> Reader<'a, '_> {
             }
         }
         let first = first.and_then(|(keys, count)| Some((printer.order(keys)?, count)));
-        let rows = Selection { shards, condition, fallback, first };
+        let is_exact = is_complete && node["Node Type"] == "Seq Scan";
+        let rows = Selection { shards, condition, fallback, first, is_exact };
         Some(Scan {
             table,
             rows,
@@ -203,7 +208,7 @@ impl Printer<'_> {
             let clause = parse("order by", text(key), "sort_clause");
             let sort = Some(open(&clause[0]).1)
                 .filter(|sort| fields(&sort["node"], "AConst").is_none())
-                .filter(|sort| self.reader.collations.preserves_order(&sort["node"]))?;
+                .filter(|sort| self.reader.collations.preserves_order(self.table, &sort["node"]))?;
             Some(self.print(&sort["node"])? + &expression::direction(sort)?)
         };
         Some(expression::clause(

@@ -52,6 +52,8 @@ pub(crate) struct Reference {
     pub(crate) location: usize,
     /// What follows its replacement; `None` if no alias preserves the meaning of the statement's columns.
     pub(crate) alias_clause: Option<String>,
+    /// What qualifies its columns: its alias or its name, quoted.
+    pub(crate) qualifier: String,
     pub(crate) renames_columns: bool,
     pub(crate) access: Access,
     /// See [`crate::names::Relation`].
@@ -62,6 +64,11 @@ pub(crate) struct Reference {
     pub(crate) keys: Option<Vec<Key>>,
     /// See [`Scope::filters`].
     pub(crate) filters: Vec<Filter>,
+    /// Whether it is the only item of its query, and whether the filters are all conditions of that query.
+    pub(crate) is_only_item: bool,
+    pub(crate) has_exact_filters: bool,
+    /// It is the target of `WHERE CURRENT OF`.
+    pub(crate) is_current_row: bool,
     /// See [`Tracer::joins`], also for the next two fields.
     pub(crate) joins: Vec<Filter>,
     pub(crate) selected_by: Option<usize>,
@@ -273,10 +280,14 @@ impl Finder<'_> {
             (reference.joins, reference.selected_by, reference.shared_columns) =
                 Tracer::new(statement).joins(scope, place);
             // The cursor has borrowed the row.
-            if place == 0 && open(&query["where_clause"]).0 == "CurrentOfExpr" {
+            reference.is_current_row =
+                place == 0 && open(&query["where_clause"]).0 == "CurrentOfExpr";
+            if reference.is_current_row {
                 reference.joins.push(Filter { sql: "false".to_owned(), may_fail: false });
             }
             let is_only_item = scope.items.len() == 1;
+            reference.is_only_item = is_only_item;
+            reference.has_exact_filters = reference.filters.len() == scope.conditions.len();
             let grouping =
                 Grouping { query, table, alias, is_only_item, aggregates: &schema.aggregates };
             reference.edits = grouping.edits(tokens).unwrap_or_default();
@@ -337,6 +348,9 @@ impl Finder<'_> {
             self.compared.iter().flat_map(|it| system_columns::of(query, relation, it)).collect();
         self.found.all.push(Reference {
             name: name.to_owned(),
+            qualifier: relation["alias"]["aliasname"]
+                .as_str()
+                .map_or_else(|| sql.clone(), quote::ident),
             sql,
             table: self.known.table(relation).cloned(),
             query: self.known.view(relation).cloned(),

@@ -87,7 +87,11 @@ impl Analysis {
             relations: &relations,
             encoding,
             limit: this.limit(parameters).filter(|_| !is_opaque),
-            collations: Collations::new(&collations, (!is_opaque).then(|| this.texts())),
+            collations: Collations::new(
+                &collations,
+                (!is_opaque).then(|| this.texts()),
+                parameters.iter().map(|it| it.r#type),
+            ),
             changes_settings: this
                 .texts()
                 .iter()

@@ -14,6 +14,7 @@ use crate::pushdown::Pushdown;
 use crate::queue::{self, Queue};
 use crate::references::{Access, Reference};
 use crate::refusal::Refusal;
+use crate::restriction::{self, Agreement, Circumstances};
 use crate::tokens::{Edit, Tokens};
 
 /// One execution of a statement.
@@ -72,11 +73,58 @@ impl<'a> Execution<'a> {
         self.rewrite(self.analysis, ticket)
     }
 
+    /// How its borrowed rows agree with its snapshot under `READ COMMITTED`. `used` is as for [`Self::borrowing`].
+    pub fn agreement(&self, circumstances: Circumstances, used: &mut Vec<usize>) -> Agreement {
+        let (references, tables) = (&self.analysis.references, self.analysis.tables());
+        let chosen = || tables.iter().filter(|it| restriction::chooses_rows(it));
+        let shards = chosen().map(|it| self.analysis.shards(it, self.parameters));
+        let shards = shards.fold(ShardSet::default(), ShardSet::with);
+        let has_limit = chosen().any(|it| it.planned.as_ref().is_some_and(|it| it.first.is_some()));
+        // SKIP LOCKED promises no consistent view.
+        let is_queue = self.takes_jobs()
+            || has_limit && references.locking.iter().any(|it| it.ends_with("skip locked"));
+        let is_alone = !(references.has_others
+            || references.is_opaque
+            || references.has_function
+            || circumstances.calls_routine);
+        let has_one_source = is_alone
+            && matches!(tables[..], [only] if shards.len() == 1 || restriction::has_one_row(only));
+        if shards.without(self.stored).is_empty() || is_queue || has_one_source {
+            Agreement::Implied
+        } else if circumstances.reads {
+            Agreement::Held
+        } else if is_alone && !has_limit && !circumstances.has_portal_name {
+            self.restricted(used).unwrap_or(Agreement::Checked)
+        } else {
+            Agreement::Checked
+        }
+    }
+
+    /// `None` unless the condition by which each table borrows is all that determines its rows.
+    fn restricted(&self, used: &mut Vec<usize>) -> Option<Agreement> {
+        let Analysis { text, references, is_cursor, .. } = self.analysis;
+        let tokens = Tokens::of(text).ok().filter(|_| !is_cursor)?;
+        let (mut edits, mut selection, mut parameters) = (Vec::new(), String::new(), used.clone());
+        for (number, reference) in references.all.iter().enumerate() {
+            let is_typed = || reference.filters.iter().all(|it| self.is_typed(&it.sql));
+            let is_exact = (reference.planned.as_ref())
+                .map_or_else(|| reference.has_exact_filters && is_typed(), |rows| rows.is_exact);
+            (restriction::chooses_rows(reference) && reference.is_only_item && is_exact)
+                .then_some(())?;
+            edits.extend(restriction::edits(&tokens, reference, number)?);
+            let conditions = renumber(self.conditions(reference), &mut parameters);
+            selection +=
+                &restriction::selection(reference, reference.table.as_ref()?, number, &conditions);
+        }
+        *used = parameters;
+        Some(Agreement::Restricted { text: apply(text, edits), selection })
+    }
+
     /// The expressions that borrow the rows that the statement may change, each preceded by a comma. They refer to the
-    /// parameters whose numbers are added to `used`, by their positions there. Unless the statement `is_next`,
-    /// others can change which rows its LIMIT selects.
-    pub fn borrowing(&self, used: &mut Vec<usize>, is_next: bool) -> String {
-        let queue = self.queue().filter(|_| is_next);
+    /// parameters whose numbers are added to `used`, by their positions there. Unless it `uses_limit`, they borrow all
+    /// rows from which a LIMIT selects.
+    pub fn borrowing(&self, used: &mut Vec<usize>, uses_limit: bool) -> String {
+        let queue = self.queue().filter(|_| uses_limit);
         let mut sql = queue.as_ref().map(|it| self.borrow_unlocked(it, used)).unwrap_or_default();
         let source = queue.map(|(source, ..)| source);
         for reference in self.analysis.tables() {
@@ -108,7 +156,7 @@ impl<'a> Execution<'a> {
             }
             let arguments =
                 format!("{}, '{shards}', {}", quote::literal(&reference.sql), remote(&condition));
-            sql += &match planned.and_then(|rows| rows.first.as_ref()).filter(|_| is_next) {
+            sql += &match planned.and_then(|rows| rows.first.as_ref()).filter(|_| uses_limit) {
                 Some((order, count)) => {
                     let locking = self
                         .analysis
@@ -228,17 +276,7 @@ impl<'a> Execution<'a> {
             edits.push(replace(&tokens, reference, source + alias));
             edits.extend(reference.edits.iter().cloned());
         }
-        edits.sort_by_key(|(range, _)| {
-            (range.start, !range.is_empty(), std::cmp::Reverse(range.end))
-        });
-        let (mut sql, mut done) = (String::new(), 0);
-        for (range, replacement) in edits {
-            if range.start >= done {
-                sql.extend([&part.text[done..range.start], &replacement]);
-                done = range.end;
-            }
-        }
-        Ok(sql + &part.text[done..])
+        Ok(apply(&part.text, edits))
     }
 
     /// A view is pushed down unless the enclosing query restricts its rows further.
@@ -389,6 +427,19 @@ impl<'a> Execution<'a> {
             self.analysis.keys(reference, self.parameters)?.iter().map(literal).collect();
         Some((&table.key, values?.join(", ")))
     }
+}
+
+/// Of overlapping edits, the first and longest applies.
+fn apply(text: &str, mut edits: Vec<Edit>) -> String {
+    edits.sort_by_key(|(range, _)| (range.start, !range.is_empty(), std::cmp::Reverse(range.end)));
+    let (mut sql, mut done) = (String::new(), 0);
+    for (range, replacement) in edits {
+        if range.start >= done {
+            sql.extend([&text[done..range.start], &replacement]);
+            done = range.end;
+        }
+    }
+    sql + &text[done..]
 }
 
 /// The insertion of a copy waits for another transaction's copy of the row. A timeout has the SQLSTATE of NOWAIT.

@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use serde_json::json;
+use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 
-use crate::{Analysis, Cache, Encoding, check_fast_path};
+use crate::{Agreement, Analysis, Cache, Circumstances, Encoding, Execution, check_fast_path};
 
 fn schema() -> Schema {
     let column = |name| json!({ "name": name, "is_generated": false, "is_primary": name == "k" });
@@ -78,7 +79,8 @@ fn keyed_statements_share_an_analysis_and_need_no_plan() {
 
 #[test]
 fn only_constant_conjuncts_of_a_plan_select_shards() {
-    let column = json!({ "name": "k", "is_generated": false, "is_primary": true });
+    let column =
+        json!({ "name": "k", "type": "integer", "is_generated": false, "is_primary": true });
     let table = json!({ "qualified": "s.t", "key": "k", "type": "integer", "columns": [column] });
     let relations = json!({ r#""s"."t""#: { "table": table, "is_opaque": false } });
     for (filter, shards) in [
@@ -99,34 +101,117 @@ fn only_constant_conjuncts_of_a_plan_select_shards() {
     }
 }
 
+/// Whether a filter of the plan is sent to other nodes, given the statement's condition and the server's report.
+fn is_filter_sent(condition: &str, filter: &str, collations: &serde_json::Value) -> bool {
+    let column = |name, r#type| json!({ "name": name, "type": r#type, "is_generated": false, "is_primary": true });
+    let columns = [column("k", "text"), column("n", "numeric(9,2)"), column("j", "jsonb")];
+    let table = json!({ "qualified": "s.t", "key": "k", "type": "text", "columns": columns });
+    let relation = json!({ "table": table, "is_opaque": false });
+    let mut relations = json!({ r#""s"."t""#: relation });
+    if !collations.is_null() {
+        relations["collations"] = collations.clone();
+    }
+    let scan = json!({ "Schema": "s", "Relation Name": "t", "Alias": "t", "Filter": filter });
+    let values =
+        [relations, json!([{ "Plan": scan }]), json!("")].map(|it| it.to_string().into_bytes());
+    let sql = format!("select from s.t where {condition}");
+    let analysis =
+        Analysis::resolve(&schema(), sql.as_bytes(), Encoding::Utf8, &[], &values).unwrap();
+    analysis.references.all[0].planned.as_ref().unwrap().condition != "true"
+}
+
 #[test]
 fn conditions_of_a_plan_are_sent_only_if_their_collation_is_known() {
-    let column = json!({ "name": "k", "is_generated": false, "is_primary": true });
-    let table = json!({ "qualified": "s.t", "key": "k", "type": "text", "columns": [column] });
-    for (condition, operator, is_deterministic, is_sent) in [
-        ("same(k)", "=", false, false),
-        ("same(k)", "=", true, true),
-        ("same(k)", "<", true, false),
-        ("other(k)", "<", false, true),
-        ("k::email = 'a'", "=", false, false),
-        ("k < 'a' collate \"default\"", "<", true, false),
-        ("k = coalesce('a', v)", "=", false, false),
+    let (equal, less) = ("(t.k = 'a'::text)", "(t.k < 'a'::text)");
+    let (usual, nondeterministic) =
+        (("is_opaque", json!(false)), ("is_deterministic", json!(false)));
+    let (mixed, hidden) = (("collated_columns", json!(["v"])), ("is_visible", json!(false)));
+    for (condition, filter, (key, value), is_sent) in [
+        ("same(k)", equal, &nondeterministic, false),
+        ("same(k)", equal, &usual, true),
+        ("same(k)", less, &usual, false),
+        ("other(k)", less, &mixed, true),
+        ("k::email = 'a'", equal, &nondeterministic, false),
+        ("email(k) = 'a'", equal, &nondeterministic, false),
+        ("k < 'a' collate \"default\"", less, &usual, false),
+        ("k < coalesce('a', v)", less, &usual, true),
+        ("k < coalesce('a', v)", less, &mixed, false),
+        ("k < coalesce('a', current_user)", less, &usual, false),
+        ("k < coalesce('a', other(v))", less, &usual, false),
+        ("k < coalesce('a', (v).field)", less, &usual, false),
+        ("k < any (select 'a' union all select v)", less, &usual, true),
+        ("k < any (select 'a' union all select v)", less, &mixed, false),
+        ("k < xmlserialize(content v as text)", less, &usual, false),
+        ("k < 'a'", less, &hidden, false),
+        ("same(k)", "((t.n * '2'::numeric) < abs(t.n))", &usual, true),
+        ("same(k)", "((t.j ->> 0) < (t.j ->> 1))", &usual, false),
     ] {
-        let collations = json!({
-            "is_deterministic": is_deterministic, "is_mixed": true, "string_columns": ["k"],
+        let mut collations = json!({
+            "is_deterministic": true, "is_visible": true, "string_columns": ["k", "v"],
             "routines": ["same"], "types": ["email"],
         });
-        let relation = json!({ "table": table, "is_opaque": false });
-        let relations = json!({ r#""s"."t""#: relation, "collations": collations });
-        let filter = format!("(t.k {operator} 'a'::text)");
-        let scan = json!({ "Schema": "s", "Relation Name": "t", "Alias": "t", "Filter": filter });
-        let values =
-            [relations, json!([{ "Plan": scan }]), json!("")].map(|it| it.to_string().into_bytes());
-        let sql = format!("select from s.t where {condition}");
-        let analysis =
-            Analysis::resolve(&schema(), sql.as_bytes(), Encoding::Utf8, &[], &values).unwrap();
-        let planned = analysis.references.all[0].planned.as_ref().unwrap();
-        assert_eq!(planned.condition != "true", is_sent, "{condition}: {filter}");
+        collations[key] = value.clone();
+        assert_eq!(
+            is_filter_sent(condition, filter, &collations),
+            is_sent,
+            "{condition}: {filter}, {key}"
+        );
+    }
+}
+
+#[test]
+fn a_server_that_reports_no_collations_gets_only_conditions_without_strings() {
+    for (filter, is_sent) in [("(t.k < 'a'::text)", false), ("(t.n < '1'::numeric)", true)] {
+        assert_eq!(is_filter_sent("other(k)", filter, &json!(null)), is_sent, "{filter}");
+    }
+}
+
+#[test]
+fn a_write_is_restricted_only_if_its_conditions_determine_its_rows() {
+    let plain = Circumstances::default();
+    for (sql, circumstances, expected) in [
+        ("update t set v = 1", plain, "update t set v = 1 where R"),
+        (
+            "delete from t a where v = 1 or v = 2 returning v",
+            plain,
+            "delete from t a where (v = 1 or v = 2) and R returning v",
+        ),
+        (
+            "select from t order by 1 for update",
+            plain,
+            "select from t where R order by 1 for update",
+        ),
+        (
+            "with d as (delete from t) select -- end",
+            plain,
+            "with d as (delete from t where R) select -- end",
+        ),
+        ("update t set v = 1 where k = 1 and other(v)", plain, "Implied"),
+        ("update t set v = 1 where current of c", plain, "Implied"),
+        ("update t set v = 1 where other(v)", plain, "Checked"),
+        ("update t set v = 1 where k = 1 and exists (table u)", plain, "Checked"),
+        ("select from t join u on u.order = 1 for update of t", plain, "Checked"),
+        ("merge into t using (values (1)) u on true when matched then delete", plain, "Checked"),
+        ("declare c cursor for select from t for update", plain, "Checked"),
+        ("update t set v = rate()", Circumstances { calls_routine: true, ..plain }, "Checked"),
+        ("delete from t", Circumstances { has_portal_name: true, ..plain }, "Checked"),
+        ("update t set v = (select max(v) from t)", Circumstances { reads: true, ..plain }, "Held"),
+    ] {
+        let analysis = Analysis::of(&schema(), sql.as_bytes(), Encoding::Utf8).unwrap();
+        let execution = Execution {
+            analysis: &analysis,
+            parameters: &[],
+            stored: ShardSet::default(),
+            has_borrowed: true,
+        };
+        let found = match execution.agreement(circumstances, &mut Vec::new()) {
+            Agreement::Restricted { text, .. } => {
+                let (before, rest) = text.split_once("((select synapsedb.").unwrap();
+                format!("{before}R{}", rest.split_once("offset 0))").unwrap().1)
+            }
+            other => format!("{other:?}"),
+        };
+        assert_eq!(found, expected, "{sql}");
     }
 }
 

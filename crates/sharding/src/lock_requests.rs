@@ -1,4 +1,5 @@
-//! Deletes the lock requests of committed transactions that no router has taken, such as those of direct connections.
+//! Deletes the lock requests of committed transactions that no router has taken, such as those of direct connections,
+//! and the old records of table locks.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ pub(crate) async fn sweep(agent: &Agent) {
         tokio::time::sleep(INTERVAL).await;
         if agent.is_sharded()
             && let Ok(client) = agent.replication.shared_sql().await
-            && let Err(error) = client.query_again("delete from synapsedb.lock_request", &[]).await
+            && let Err(error) = client.query_again(include_str!("sql/sweep_locks.sql"), &[]).await
         {
             tracing::debug!("could not delete old lock requests: {error:#}");
         }

@@ -42,7 +42,9 @@ async fn every_function_pins_its_search_path() {
         "any_value|f|t",
         // These resolve the names of the caller's query, with the caller's privileges.
         "begin_plan|f|t",
+        "borrow_briefly|f|t",
         "borrow_first|f|t",
+        "borrow_preceding|f|t",
         "borrow_unlocked|f|t",
         // Contains only qualified names.
         "canonical|f|t",
@@ -70,6 +72,7 @@ async fn every_function_pins_its_search_path() {
         // Like gather_shards.
         "scan_shards|f|t",
         "scan_shards|f|t",
+        "select_rows|f|t",
         // Like client_start_ddl.
         "start_index_build|f|t",
         // Contains only qualified names, and has the caller's privileges.

@@ -9,6 +9,7 @@ mod random;
 mod readers;
 mod routing;
 mod row_locks;
+mod table_locks;
 mod tables;
 
 use std::time::Instant;

@@ -14,6 +14,12 @@ create or replace function synapsedb.tree_has_only_nodes(tree text, types text) 
 create or replace function synapsedb.tree_uses_column(tree text, number integer) returns boolean language sql immutable parallel safe
     return pg_catalog.strpos(tree, ':varattno ' || number::text || ' ') > 0;
 
+-- Whether every query of a tree returns this column of a table as its output column `place`.
+create or replace function synapsedb.tree_returns_column(tree text, place integer, relation oid, number integer) returns boolean
+language sql immutable parallel safe
+    return (select pg_catalog.every(parts = array[relation::text, number::text]) is true from pg_catalog.regexp_matches(tree,
+        ':resno ' || place::text || ' :resname [^:]* :ressortgroupref [0-9]+ :resorigtbl ([0-9]+) :resorigcol ([0-9]+)', 'g') parts);
+
 -- Whether a tree has a system column, or a constant or column of a type such as regclass. Such values differ between nodes.
 create or replace function synapsedb.tree_uses_local_identifiers(tree text) returns boolean language sql immutable parallel safe
     return tree ~ ':varattno -|:(const|var)type (24|220[2-6]|4089|4096|4191) ';

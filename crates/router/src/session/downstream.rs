@@ -268,6 +268,7 @@ impl ResponseForwarder<'_> {
             && !self.commit.scope.has_responded();
         if waits {
             self.shards.row_locks.withhold_ready();
+            self.commit.wrapper.note_open_block();
         }
         waits
     }

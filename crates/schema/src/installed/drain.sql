@@ -13,6 +13,23 @@ begin
 end
 $new$;
 
+-- Rejects a drain whose barriers would wait for the row locks that the transaction itself holds on other nodes.
+create or replace function synapsedb.check_remote_locks(tables oid[], schemas oid[]) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $check$
+declare
+    locked regclass;
+begin
+    for locked in
+        select c.oid from string_to_table(current_setting('synapsedb.remotely_locked', true), ' ') id join pg_class c on c.oid = id::oid
+        where relnamespace = any (schemas) or tables && (array(select relid::oid from pg_partition_ancestors(c.oid)) || c.oid)
+    loop
+        raise exception 'cannot combine DDL with earlier writes or row locks on table % that involve other nodes', locked
+            using errcode = 'feature_not_supported', detail = 'The statement had no effect.',
+                hint = 'Run the DDL first, or in a separate transaction.';
+    end loop;
+end
+$check$;
+
 -- Drains the tables, with their partitions, and all tables of the schemas. Returns whether it had to wait.
 create or replace function synapsedb.drain(tables oid[], schemas oid[], has_run boolean) returns boolean language plpgsql
 set search_path = pg_catalog, pg_temp as $drain$
@@ -33,7 +50,7 @@ begin
     if cardinality(tables) + cardinality(schemas) = 0 or synapsedb.acquire_ddl_lock(has_run) is null then
         return false;
     end if;
-    perform pg_current_xact_id();
+    perform synapsedb.check_remote_locks(tables, schemas), pg_current_xact_id();
     perform pg_advisory_xact_lock_shared(1398361601, t::integer) from unnest(tables) t;
     perform pg_advisory_xact_lock_shared(1398361602, s::integer) from unnest(schemas) s;
     -- Rolling the block back releases the ticket.
@@ -255,5 +272,6 @@ begin
 end
 $await$;
 
-revoke all on function synapsedb.is_new_table(oid), synapsedb.drain(oid[], oid[], boolean), synapsedb.named_targets(text),
+revoke all on function synapsedb.check_remote_locks(oid[], oid[]),
+    synapsedb.is_new_table(oid), synapsedb.drain(oid[], oid[], boolean), synapsedb.named_targets(text),
     synapsedb.drain_named(text, text, boolean, name[]), synapsedb.tables_of_type(oid), synapsedb.await_local_writers(oid[]) from public;

@@ -12,8 +12,8 @@ create or replace function synapsedb.blocks_agent() returns boolean language sql
     select exists (select from waiting where pid = pg_backend_pid())
 $blocks$;
 
--- A waiting writer has locked the table already, so it must give way when the agent needs that lock.
-create or replace function synapsedb.await_barrier() returns trigger language plpgsql security definer
+-- A waiting transaction has locked the table already, so it must give way when the agent needs that lock or one of its rows.
+create or replace function synapsedb.wait_until_lifted(id text, table_name name) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $await$
 declare
     deadline constant timestamptz := clock_timestamp() + nullif(current_setting('lock_timeout'), '0')::interval;
@@ -22,26 +22,62 @@ declare
     is_up boolean;
     agent_waits boolean;
 begin
-    while strpos(lifted, '<' || tg_argv[0] || '>') = 0 loop
-        select bool_or(name = 'synapsedb barrier ' || tg_argv[0]), bool_or(waits_for_lock) into is_up, agent_waits
+    while strpos(lifted, '<' || id || '>') = 0 loop
+        select bool_or(name = 'synapsedb barrier ' || id), bool_or(waits_for_lock) into is_up, agent_waits
             from synapsedb.agent_sessions();
         if is_up is not true or (synapsedb.read_ddl_gate()).state = 'unavailable' then
-            lifted := set_config('synapsedb.lifted_barriers', lifted || '<' || tg_argv[0] || '>', true);
+            lifted := set_config('synapsedb.lifted_barriers', lifted || '<' || id || '>', true);
         elsif agent_waits and synapsedb.blocks_agent() then
-            raise exception 'could not serialize access due to a concurrent change of table "%" on another node', tg_table_name
+            raise exception 'could not serialize access due to a concurrent change of table "%" on another node', table_name
                 using errcode = 'serialization_failure', hint = 'The statement had no effect. Retry the transaction.';
         elsif clock_timestamp() >= deadline then
             raise exception 'canceling statement due to lock timeout' using errcode = 'lock_not_available',
-                detail = format('DDL on another node is changing table "%s".', tg_table_name);
+                detail = format('DDL on another node is changing table "%s".', table_name);
         else
             perform pg_sleep(0.01);
         end if;
     end loop;
+end
+$await$;
+
+create or replace function synapsedb.await_barrier() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $await$
+begin
+    if strpos(coalesce(current_setting('synapsedb.lifted_barriers', true), ''), '<' || tg_argv[0] || '>') = 0 then
+        perform synapsedb.wait_until_lifted(tg_argv[0], tg_table_name);
+    end if;
     return case tg_op when 'DELETE' then old else new end;
 end
 $await$;
 
--- Returns once the table's open writers have finished. The triggers are internal, so that dumps omit them.
+-- Whether a table has the triggers of a barrier, regardless of the transaction's snapshot.
+create or replace function synapsedb.has_barrier(relation regclass, id text) returns boolean language plpgsql
+set search_path = pg_catalog, pg_temp as $has$
+begin
+    return pg_get_object_address('trigger',
+        (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names || ('synapsedb_drain_' || id), '{}') is not null;
+exception when undefined_object then
+    return false;
+end
+$has$;
+
+-- Waits like a writer, for a transaction that has locked rows of a table.
+create or replace function synapsedb.await_barriers(relation regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $barriers$
+begin
+    -- This test is cheaper, but a kept snapshot may not show the triggers.
+    if current_setting('transaction_isolation') = 'read committed'
+        and not exists (select from pg_trigger where tgrelid = relation and starts_with(tgname, 'synapsedb_drain_'))
+    then
+        return;
+    end if;
+    perform synapsedb.wait_until_lifted(id, relname) from synapsedb.agent_sessions(), split_part(name, ' ', -1) id, pg_class
+    where oid = relation and case when starts_with(name, 'synapsedb barrier ') then synapsedb.has_barrier(relation, id) end;
+end
+$barriers$;
+
+-- Returns once the table's open writers have finished. In a database with distributed tables, so must the holders of its row locks,
+-- because the draining transaction writes without locking rows on their owners. The triggers are internal, so that dumps omit them.
 create or replace function synapsedb.raise_barrier(id text, schema_name text, table_name text, timeout_ms integer) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $raise$
 declare
@@ -59,6 +95,9 @@ begin
         raise exception 'an index of table % is being built', relation using errcode = 'object_in_use';
     end if;
     perform set_config('lock_timeout', timeout_ms::text, true);
+    if exists (select from synapsedb.distribution) then
+        execute format('lock table only %s in exclusive mode', relation);
+    end if;
     -- The mere existence of a BEFORE UPDATE row trigger would make this node recompute all generated columns.
     execute format('create trigger %2$I before insert or delete on %1$s for each row '
         'execute function synapsedb.await_barrier(%4$L); '
@@ -92,4 +131,5 @@ end
 $drop$;
 
 revoke all on function synapsedb.blocks_agent(), synapsedb.await_barrier(), synapsedb.raise_barrier(text, text, text, integer),
+    synapsedb.wait_until_lifted(text, name), synapsedb.await_barriers(regclass), synapsedb.has_barrier(regclass, text),
     synapsedb.lifted_barriers(), synapsedb.drop_barrier_triggers(regclass, name[]) from public;

@@ -173,6 +173,34 @@ begin
 end
 $code$;
 
+-- Counts the running updates of a partitioned table and of its partitioned partitions.
+create or replace function synapsedb.count_partitioned_updates() returns trigger language plpgsql
+set search_path = pg_catalog, pg_temp as $count$
+declare
+    name constant text := 'synapsedb.running_updates_' || pg_partition_root(tg_relid)::oid;
+    running constant integer := coalesce(nullif(current_setting(name, true), ''), '0');
+    ignored text;
+begin
+    ignored := set_config(name, greatest(running + case tg_when when 'BEFORE' then 1 else -1 end, 0)::text, true);
+    return null;
+end
+$count$;
+
+-- Rejects the deletion of another owner's row if an update may have moved the row to another partition. The owner would only delete
+-- it, and a concurrent update there would find no row instead of failing.
+create or replace function synapsedb.check_partition_move(target regclass) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $check$
+begin
+    if current_setting('synapsedb.running_updates_' || pg_partition_root(target)::oid, true) not in ('', '0')
+        and coalesce(current_setting('synapsedb.ddl_epoch', true), '') in ('', 'none')
+    then
+        raise exception 'cannot move a row of table % to another partition on a node that does not own the row', pg_partition_root(target)
+            using errcode = 'feature_not_supported', detail = 'No rows were changed.',
+                hint = 'Name the row''s shard key in the first statement of the transaction, or delete the row and insert it again.';
+    end if;
+end
+$check$;
+
 -- The statements that request the locks on the parents of a row of another owner; null if it has none there. The votes check the
 -- deferred foreign keys.
 create or replace function synapsedb.parent_lock_code(target regclass) returns text language plpgsql stable
@@ -210,6 +238,8 @@ declare
     tables text[];
     locked_tables oid[];
     has_triggers boolean;
+    -- For check_remote_locks().
+    requested oid[] := string_to_array(coalesce(current_setting('synapsedb.remotely_locked', true), ''), ' ');
 begin
     for request in select r.* from synapsedb.remove_lock_requests('synapsedb.row_lock_list', rows_max) r
         where exists (select from pg_class where oid = r.relation)
@@ -220,6 +250,7 @@ begin
             where request.cause like '%lock' and not synapsedb.owns_rows(request.vote);
             continue;
         end if;
+        requested := array_remove(requested, request.relation::oid) || request.relation::oid;
         locked_tables := coalesce(locked_tables,
             array(select relation from pg_lock_status() where pid = pg_backend_pid() and mode = 'RowShareLock'));
         messages := messages || encode(convert_to(json_build_object('table', request.relation::text, 'key', request.key,
@@ -232,7 +263,8 @@ begin
     foreach message in array coalesce(messages, '{}') loop
         raise info using errcode = 'SY004', column = 'row', message = message;
     end loop;
-    perform set_config('synapsedb.row_lock_batch', batch::text, true);
+    perform set_config('synapsedb.row_lock_batch', batch::text, true),
+        set_config('synapsedb.remotely_locked', array_to_string(requested, ' '), true);
     select array_agg(distinct nspname || '.' || relname),
         bool_or(l.mode = 'RowExclusiveLock' and (relhasrules or exists (select from pg_trigger where tgrelid = c.oid and not tgisinternal))
             or synapsedb.has_volatile_code(c.oid))
@@ -265,7 +297,8 @@ end
 $require$;
 
 -- Called by a router whose transaction waits for other nodes. Returns whether these wait for the transaction in turn: it blocks an
--- apply worker, or the agent needs one of the row versions whose locks it has not obtained from their owners.
+-- apply worker, or the agent needs one of the row versions whose locks it has not obtained from their owners. The location (0,0)
+-- stands for a table lock, whose holder's vote can need any row or index entry.
 create or replace function synapsedb.blocks_agent(places text[]) returns boolean language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $blocks$
 begin
@@ -273,10 +306,11 @@ begin
     return exists (select from pg_lock_status() l join pg_stat_get_activity(null) a using (pid)
         where pg_get_userbyid(a.usesysid) = current_user and a.datid = (select oid from pg_database where datname = current_database())
             and case when l.locktype = 'tuple' and format('%s (%s,%s)', l.relation, l.page, l.tuple) = any (places) then true
-                when not l.granted and a.application_name like 'synapsedb apply %' then pg_backend_pid() = any (pg_blocking_pids(a.pid)) end);
+                when not l.granted and (a.application_name like 'synapsedb apply %' or strpos(places::text, '(0,0)') > 0)
+                    then pg_backend_pid() = any (pg_blocking_pids(a.pid)) end);
 end
 $blocks$;
 
 revoke all on function synapsedb.append_lock_request(text, synapsedb.lock_request), synapsedb.remove_lock_requests(text, integer),
     synapsedb.request_row_lock(regclass, integer, text, bigint, tid, xid, integer, text, boolean),
-    synapsedb.request_parent_lock(oid, text) from public;
+    synapsedb.request_parent_lock(oid, text), synapsedb.count_partitioned_updates(), synapsedb.check_partition_move(regclass) from public;

@@ -43,7 +43,7 @@ $lock$;
 
 -- Locks the rows with these keys, in their order. Returns the number of each key that has a row, the row's digest, and its writer
 -- followed by its last lockers. Each locker replaces the trace of the previous one, so the result also says whether that trace is
--- unreliable, and which of the lockers have committed within `age`.
+-- unreliable, and which of the lockers have committed within `age`. Mode 5 locks the table instead.
 create or replace function synapsedb.lock_rows(name text, keys text[], mode integer, waits boolean, age interval)
 returns table (number bigint, digest bigint, transactions xid[], is_uncertain boolean, recent xid[]) language plpgsql
 set search_path = pg_catalog, pg_temp set synapsedb.permit = '{"depth": "any"}' as $lock$
@@ -57,6 +57,11 @@ declare
     query text;
 begin
     if target is null then
+        return;
+    elsif mode = 5 then
+        -- The frozen transaction stands for the writer.
+        return query select 1::bigint, 0::bigint, '2'::xid || l.holders, l.is_uncertain, coalesce(l.holders, '{}')
+        from synapsedb.lock_table(target, age) l;
         return;
     end if;
     s := synapsedb.lock_sql(target, 't');

@@ -35,6 +35,10 @@ pub const TABLE_RULES: Script =
     ("the validation of partially stored tables", include_str!("table_rules.sql"));
 pub const DISTRIBUTE: Script = ("the distribution of tables", include_str!("distribute.sql"));
 pub const LOCK_REQUESTS: Script = ("the requests for row locks", include_str!("lock_requests.sql"));
+pub const TABLE_LOCKS: Script =
+    ("the locks on undistributed tables", include_str!("table_locks.sql"));
+pub const CONCURRENT_INSERTS: Script =
+    ("the checks of borrowing statements", include_str!("concurrent_inserts.sql"));
 pub const ROW_LOCKS: Script = ("the search for row locks", include_str!("row_locks.sql"));
 pub const LOCK_SESSIONS: Script =
     ("the row locks of other nodes", include_str!("lock_sessions.sql"));

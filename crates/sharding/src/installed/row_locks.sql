@@ -163,6 +163,28 @@ begin
 end
 $values$;
 
+-- The values of an element of the argument of locked_tables() that the stored rows are certain to have. A trigger can change those of
+-- an upsert, and the statement may have named a view with the table's name, whose columns can be others.
+create or replace function synapsedb.claimed_values(target oid, ancestor oid, claim jsonb) returns jsonb language plpgsql
+set search_path = pg_catalog, pg_temp as $values$
+declare
+    columns jsonb := claim -> 1;
+    view oid;
+begin
+    if claim ->> 2 = 'upsert' and exists (select from pg_trigger where tgrelid = target and tgtype & 7 = 7 and not tgisinternal) then
+        return '{}';
+    end if;
+    for view in select oid from pg_class where relname = (claim ->> 0)::name and relkind = 'v' loop
+        continue when not exists (select from pg_lock_status() where (pid, relation) = (pg_backend_pid(), view));
+        columns := columns - array(select jsonb_object_keys(columns) except
+            select v.attname::text from pg_attribute v join pg_attribute t using (attname), pg_rewrite
+            where (v.attrelid, t.attrelid, ev_class, ev_type) = (view, ancestor, view, '1')
+                and synapsedb.tree_returns_column(ev_action::text, v.attnum, ancestor, t.attnum));
+    end loop;
+    return synapsedb.unchanged_values(target, columns);
+end
+$values$;
+
 -- The tables in which the transaction may have locked rows, each with a condition for these rows, and the shards of their keys.
 -- `locks` is an array of [table name, {column: [values]}]: the locked rows are among those with these values. A null name stands for
 -- every table. A third element marks an upsert.
@@ -178,7 +200,7 @@ begin
     from named n
     join jsonb_array_elements(locks) l on n.mode = case when l ->> 2 = 'upsert' then 'RowExclusiveLock' else 'RowShareLock' end
         and (l ->> 0 is null or (l ->> 0)::name = (select relname from pg_class where oid = n.ancestor))
-    cross join lateral synapsedb.claim_condition(caller, n.relation, n.ancestor, synapsedb.unchanged_values(n.relation, l -> 1)) conditions
+    cross join lateral synapsedb.claim_condition(caller, n.relation, n.ancestor, synapsedb.claimed_values(n.relation, n.ancestor, l)) conditions
     where (select relkind = 'r' and relpersistence = 'p' and oid >= 16384 and relnamespace <> 'synapsedb'::regnamespace
         from pg_class where oid = n.relation)
     group by n.relation order by n.relation;
@@ -207,6 +229,9 @@ declare
     places tid[];
     held tid[];
 begin
+    if cause = 'lock' then
+        perform synapsedb.await_barriers(target);
+    end if;
     execute 'select ' || shards_sql into shards;
     if (case when is_distributed then shards & ~owned = 0 else synapsedb.owns_rows(64) end)
         and (not has_remote_children or owned = -1 and synapsedb.owns_rows(64)) then
@@ -225,7 +250,7 @@ begin
 end
 $request$;
 
--- Called by a router before take_row_locks(). Completes its list with the explicit locks, and with the parents of written rows.
+-- Called by a router before take_row_locks(). Completes its list with the explicit locks, the table locks, and the parents of written rows.
 create or replace function synapsedb.find_row_locks(locks jsonb) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $invoker$
 declare
@@ -248,6 +273,12 @@ begin
                 when names @> '[null]' and not names ? (select relname from pg_class where oid = target) then 'any_lock' else 'lock' end)
         from jsonb_path_query_array(locks, 'strict $[*][0]') names, synapsedb.locked_tables(caller, locks);
     end if;
+    if current_setting('synapsedb.borrowing_list', true) <> '' then
+        perform synapsedb.check_early_borrowing();
+    end if;
+    if current_setting('synapsedb.table_lock_list', true) <> '' then
+        perform synapsedb.request_table_locks();
+    end if;
     if current_setting('synapsedb.parent_lock_list', true) <> '' then
         perform synapsedb.request_row_locks(leaf.oid, condition, 1, 'reference', false) from (
             select relation, string_agg(key, ' or ') as condition from (select relation, key, row_number() over () as n
@@ -260,5 +291,5 @@ $find$;
 
 revoke all on function synapsedb.call_without_triggers(oid, text, text), synapsedb.held_places(regclass, tid[], integer),
     synapsedb.claim_condition(name, oid, oid, jsonb), synapsedb.locked_tables(name, jsonb),
-    synapsedb.request_row_locks(regclass, text, integer, text, boolean),
+    synapsedb.request_row_locks(regclass, text, integer, text, boolean), synapsedb.claimed_values(oid, oid, jsonb),
     synapsedb.unchanged_values(oid, jsonb), synapsedb.request_held_locks(regclass, text, text, text) from public;

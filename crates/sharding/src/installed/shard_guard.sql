@@ -110,24 +110,58 @@ begin
 end
 $utilities$;
 
--- Rejects a routine's insert into a shard that this node lacks, unless it is known to have no ON CONFLICT, which would miss the
--- shard's rows. A trigger can learn that only from its `callers`: the first is the statement, or else the routine that contains it.
-create or replace function synapsedb.check_nested_insert(target regclass, callers text) returns void language plpgsql stable
-set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $insert$
+-- Text that contains the statement which has fired a row trigger; null if that is unknown. `callers` are the lines of the call
+-- stack that follow the trigger, in English.
+create or replace function synapsedb.nested_statement(callers text) returns text language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $statement$
 declare
     first constant text := split_part(callers, chr(10), 1);
-    code text := callers;
+    code text;
 begin
-    if synapsedb.current_permit() is null or synapsedb.current_permit() ->> 'depth' = 'any' or first ~ '^(unnamed )?portal ' then
-        return;
-    elsif not starts_with(first, 'SQL statement "') then
-        select concat_ws(' ', callers, string_agg(synapsedb.routine_source(oid, prosrc), ' ')) into code from pg_proc
-        where oid >= 16384 and pronamespace <> 'synapsedb'::regnamespace
-            and case when strpos(first, proname) > 0 then first ~ synapsedb.name_pattern(proname) end;
-        -- The statement of a cursor can come from elsewhere.
-        perform synapsedb.reject_unplanned(target) where code ~* '\m(execute|refcursor)\M' and first ~ 'PL/pgSQL';
+    if starts_with(first, 'SQL statement "') then
+        code := callers;
+    elsif starts_with(first, 'SQL function "') then
+        select string_agg(synapsedb.routine_source(oid, prosrc), ' ') into code from pg_proc
+        where proname = substring(first from '"(.*)" statement \d+$')::name and prolang = 14;
+    elsif starts_with(first, 'PL/pgSQL function ') then
+        -- The stack omits the statements of loops and cursors.
+        select string_agg(statement, ' ') into code from pg_cursors;
     end if;
-    perform synapsedb.reject_unplanned(target) where code !~* '\m(insert|copy)\M' or code ~* '\mon\M.*\mconflict\M.*\mdo\M';
+    if code ~* '\mexecute\M' then
+        select concat_ws(' ', code, string_agg(statement, ' ')) into code from pg_prepared_statements
+        where strpos(lower(code), lower(name)) > 0;
+    end if;
+    return code;
+end
+$statement$;
+
+-- Rejects a routine's insert into a shard that this node lacks, unless it is known to have no ON CONFLICT, which would miss the
+-- shard's rows. PostgreSQL does not report the clause to a trigger, so the statement and all rules that can replace it must lack
+-- its key words.
+drop function if exists synapsedb.check_nested_insert(regclass, text);
+create or replace function synapsedb.check_nested_insert(target regclass) returns void language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on set lc_messages = 'C' as $insert$
+declare
+    clause constant text := '\mon\M.*\mconflict\M.*\mdo\M';
+    callers text;
+    code text;
+begin
+    get diagnostics callers = pg_context;
+    callers := substr(callers, strpos(callers, 'pg_synapsedb'));
+    callers := substr(callers, strpos(callers, chr(10)) + 1);
+    -- A portal has the client's own statement, which its router has analyzed.
+    if synapsedb.current_permit() is null or callers ~ '^(unnamed )?portal ' then
+        return;
+    end if;
+    code := synapsedb.nested_statement(callers);
+    if code ~* '\m(insert|copy)\M' and code !~* clause and not exists (
+        select from pg_rewrite w where w.oid >= 16384 and case when ev_type <> '1' then pg_get_ruledef(w.oid) ~* clause end
+            and exists (select from pg_depend d join pg_class c on (c.tableoid, c.oid) = (refclassid, refobjid)
+                where (classid, objid) = (w.tableoid, w.oid) and (c.oid = target or c.relkind = 'v' or c.relhasrules and c.oid <> ev_class)))
+    then
+        return;
+    end if;
+    perform synapsedb.reject_unplanned(target);
 end
 $insert$;
 

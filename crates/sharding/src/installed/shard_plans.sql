@@ -47,31 +47,34 @@ end
 $relation$;
 
 -- For cross-shard's collation.rs: what can give an operation another collation than that of its operands in a plan. These are the
--- `types` with a collation, and the `routines` and operators that the planner can replace with their bodies.
+-- `types` with a collation of their own, and the `routines` and operators that the planner may replace, whatever their bodies are.
+-- `is_visible` says that it replaces nothing which a statement need not name: no implicit cast and no virtual column.
 create or replace function synapsedb.describe_collations(relations oid[]) returns jsonb language plpgsql stable
 set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan set enable_seqscan = off set jit = off as $collations$
 declare
     default_collation constant oid := 100;
-    types constant name[] := array(select typname from pg_type where oid >= 16384 and typcollation > default_collation);
+    -- PostgreSQL assigns the lower OIDs in its source. Of those types, only `name` has a collation of its own.
+    first_initdb_oid constant oid := 10000;
     columns record;
-    inlined record;
-    is_mixed boolean;
+    types record;
+    replaced record;
 begin
-    select array_agg(attname) as strings, array_agg(attname) filter (where attcollation <> default_collation) as collated
-    into columns from pg_attribute where attrelid = any (relations) and attcollation <> 0 and not attisdropped;
-    is_mixed := types <> '{}' or columns.collated is not null;
-    select array_agg(oid) as oids, array_agg(proname) as names,
-        is_mixed or bool_or(concat(prosrc, prosqlbody) ~* 'collate' or 'name'::regtype = any (proargtypes)
-            or concat(proargdefaults) ~ 'COLLATE') as has_source
-    into inlined from pg_proc
-    where oid >= 16384 and prolang = 14 and pronargs > 0 and proconfig is null and not prosecdef and pronamespace <> 'synapsedb'::regnamespace;
+    select array_agg(attname) filter (where attcollation <> 0) as strings, bool_or(attgenerated not in ('', 's')) as has_virtual,
+        array_agg(attname) filter (where attcollation not in (0, default_collation)) as collated
+    into columns from pg_attribute where attrelid = any (relations) and not attisdropped;
+    select array_agg(typname) || 'name'::name as names into types from pg_type
+    where oid >= first_initdb_oid and typcollation not in (0, default_collation);
+    select array_agg(oid) as oids, array_agg(proname) as names into replaced from pg_proc
+    where oid >= 16384 and (prolang = 14 and pronargs > 0 and proconfig is null and not prosecdef or prosupport <> 0)
+        and pronamespace <> 'synapsedb'::regnamespace;
     -- Routers of earlier releases take the result for a relation, which must not be opaque.
-    return jsonb_build_object('is_opaque', false, 'is_mixed', is_mixed, 'string_columns', columns.strings, 'collated_columns', columns.collated,
+    return jsonb_build_object('is_opaque', false, 'string_columns', columns.strings, 'collated_columns', columns.collated,
         'is_deterministic', not exists (select from pg_collation where oid >= 16384 and not collisdeterministic),
-        'types', types || array(select typname from pg_cast c join pg_type t on t.oid = casttarget
-            where inlined.has_source and c.oid >= 16384 and castfunc = any (inlined.oids)),
-        'routines', case when inlined.has_source
-            then inlined.names || array(select oprname from pg_operator where oid >= 16384 and oprcode = any (inlined.oids)) end,
+        'is_visible', columns.has_virtual is not true and not exists (select from pg_cast
+            where oid >= 16384 and castfunc = any (replaced.oids) and castcontext = 'i'),
+        'types', types.names || array(select typname from pg_cast c join pg_type t on t.oid = casttarget
+            where c.oid >= 16384 and castfunc = any (replaced.oids)),
+        'routines', replaced.names || array(select oprname from pg_operator where oid >= 16384 and oprcode = any (replaced.oids)),
         'policies', array(select 'select ' || pg_get_expr(polqual, polrelid) from pg_policy
             where polrelid = any (relations) and polqual is not null));
 end

@@ -114,7 +114,7 @@ create or replace function synapsedb.note_undistributed_write() returns trigger 
 set search_path = pg_catalog, pg_temp as $note$
 begin
     if pg_sequence_last_value('synapsedb.primary_gate'::regclass) is distinct from 1 then
-        perform synapsedb.require_primary(tg_relid);
+        perform synapsedb.require_primary(tg_relid), synapsedb.announce_table_lock(tg_relid);
     end if;
     if tg_op = 'TRUNCATE' then
         perform set_config('synapsedb.has_truncated', 'on', true);
@@ -192,6 +192,8 @@ declare
     -- AFTER UPDATE OR DELETE FOR EACH ROW, and the bit for INSERT.
     after_change constant integer := 25;
     on_insert constant integer := 4;
+    move_check constant text := (select E'\nif tg_op = ''DELETE'' and not synapsedb.owns_rows(shard) then '
+        'perform synapsedb.check_partition_move(tg_relid); end if;' from pg_class where oid = relation and relispartition);
     code text;
 begin
     if not is_wanted then
@@ -200,7 +202,7 @@ begin
     end if;
     code := concat_ws(E'\n', synapsedb.shard_trigger_code(relation), synapsedb.parent_lock_code(relation));
     perform synapsedb.put_internal_trigger(relation, 'synapsedb_shard_row',
-        synapsedb.shard_trigger_function(code || E'\n' || synapsedb.write_lock_code(relation, 'write')),
+        synapsedb.shard_trigger_function(code || E'\n' || synapsedb.write_lock_code(relation, 'write') || coalesce(move_check, '')),
         after_change + on_insert * (code <> '')::integer);
 end
 $put$;
@@ -218,6 +220,48 @@ begin
             || E'\nif tg_op = ''DELETE'' then return old; else return new; end if;');
     end if;
     perform synapsedb.put_internal_trigger(relation, '!synapsedb_row_lock', function, before_change);
+end
+$put$;
+
+-- Creates, replaces or removes the triggers that count the updates of a partitioned table which assign a partition key.
+create or replace function synapsedb.put_update_counter(relation oid, is_wanted boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $put$
+declare
+    function constant regproc := 'synapsedb.count_partitioned_updates';
+    -- An empty list stands for all columns, which an expression can use.
+    columns constant text := (
+        with recursive tree (member) as (select relation
+            union select inhrelid from tree join pg_inherits on inhparent = member join pg_partitioned_table on partrelid = inhrelid)
+        select case when every(own.attnum is not null) then string_agg(distinct own.attnum::text, ' ') else '' end
+        from tree join pg_partitioned_table on partrelid = member cross join unnest(partattrs::smallint[]) key
+        left join pg_attribute a on (a.attrelid, a.attnum) = (partrelid, key)
+        left join pg_attribute own on (own.attrelid, own.attname) = (relation, a.attname));
+begin
+    if (select min(tgattr::text) from pg_trigger where (tgrelid, tgfoid) = (relation, function) having every(tgenabled = 'O'))
+        is not distinct from (case when is_wanted then columns end)
+    then
+        return;
+    end if;
+    execute format('lock table only %s in share update exclusive mode', relation::regclass);
+    perform synapsedb.delete_trigger(oid) from pg_trigger where (tgrelid, tgfoid) = (relation, function);
+    -- The types are BEFORE UPDATE and AFTER UPDATE.
+    perform synapsedb.insert_trigger(relation, name, function, type, 'O', '{}', columns::int2vector)
+    from (values ('synapsedb_update_start'::name, 18), ('synapsedb_update_end', 16)) t (name, type) where is_wanted;
+    perform synapsedb.override_relation(relation, has_triggers => true);
+end
+$put$;
+
+-- Creates, replaces or removes the statement triggers of a table.
+create or replace function synapsedb.put_statement_triggers(relation oid, is_distributed boolean, is_checked boolean) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $put$
+begin
+    -- The types are BEFORE TRUNCATE, and BEFORE each of the four commands.
+    perform synapsedb.put_internal_trigger(relation, 'synapsedb_shard_statement',
+        case when is_distributed then 'synapsedb.note_distributed_truncate'::regproc
+            when is_checked then 'synapsedb.note_undistributed_write'::regproc end,
+        case when is_distributed then 34 else 62 end);
+    perform synapsedb.put_update_counter(relation, is_checked) from pg_partitioned_table where partrelid = relation;
+    perform synapsedb.put_lease_trigger(relation, is_distributed);
 end
 $put$;
 
@@ -277,12 +321,7 @@ begin
     loop
         perform synapsedb.put_row_trigger(t.oid, t.is_checked and t.relkind = 'r'),
             synapsedb.put_lock_trigger(t.oid, t.is_checked and t.relkind = 'r');
-        -- The types are BEFORE each of the four commands, and BEFORE TRUNCATE.
-        perform synapsedb.put_internal_trigger(t.oid, 'synapsedb_shard_statement',
-            case when t.key is not null then 'synapsedb.note_distributed_truncate'::regproc
-                when t.is_checked then 'synapsedb.note_undistributed_write'::regproc end,
-            case when t.key is null then 62 else 34 end);
-        perform synapsedb.put_lease_trigger(t.oid, t.key is not null);
+        perform synapsedb.put_statement_triggers(t.oid, t.key is not null, t.is_checked);
         if t.relkind = 'r' and (exists (select from synapsedb.placement)
             or exists (select from pg_trigger where (tgrelid, tgname) = (t.oid, '!synapsedb_placement')))
         then
@@ -325,6 +364,7 @@ begin
             select coalesce(i.indrelid, o.objid) from pg_event_trigger_ddl_commands() o left join pg_index i on i.indexrelid = o.objid
             where o.classid = 'pg_class'::regclass and o.schema_name not in ('pg_temp', 'synapsedb')));
         tables := array(select unnest(tables) union select inhparent from pg_inherits where inhrelid = any (tables)
+            union select relid from unnest(tables) t join pg_partitioned_table on partrelid = t, pg_partition_ancestors(t)
             -- Reads of a partially stored table would miss rows of a temporary child.
             union select inhparent from pg_event_trigger_ddl_commands() o join pg_inherits on inhrelid = o.objid
                 join synapsedb.placement on relation = inhparent where o.classid = 'pg_class'::regclass);
@@ -348,8 +388,8 @@ drop function if exists synapsedb.refuse_unnamed_calls();
 
 revoke all on function synapsedb.note_undistributed_write(), synapsedb.note_distributed_truncate(),
     synapsedb.note_unchecked_write(), synapsedb.put_lease_trigger(oid, boolean), synapsedb.put_row_trigger(oid, boolean),
-    synapsedb.put_lock_trigger(oid, boolean), synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[])
-    from public;
+    synapsedb.put_lock_trigger(oid, boolean), synapsedb.shard_trigger_function(text), synapsedb.refresh_shard_triggers(oid[]),
+    synapsedb.put_statement_triggers(oid, boolean, boolean), synapsedb.put_update_counter(oid, boolean) from public;
 
 do $triggers$
 begin

@@ -91,9 +91,8 @@ begin
     if old_key is null then
         get diagnostics stack = pg_context;
         -- Only a nested statement has lines after that of the table's trigger.
-        stack := substr(stack, strpos(stack, 'pg_synapsedb'));
-        if strpos(stack, chr(10)) > 0 then
-            perform synapsedb.check_nested_insert(target, substr(stack, strpos(stack, chr(10)) + 1));
+        if strpos(substr(stack, strpos(stack, 'pg_synapsedb')), chr(10)) > 0 then
+            perform synapsedb.check_nested_insert(target);
         end if;
     end if;
     perform synapsedb.require_votes(null, synapsedb.vote(shard));
@@ -269,6 +268,7 @@ declare
     batch record;
     branch jsonb;
     lent text[];
+    total numeric := 0;
 begin
     execute format('lock table only %s in row exclusive mode', target);
     shards := shards & ~synapsedb.complete_shards(target);
@@ -292,7 +292,9 @@ begin
             where (xid, relation, key) = (pg_current_xact_id(), target, r[1] collate "C") offset 0) known on true
         group by bytes / 1000000, is_written
     loop
-        if batch.is_written is null then
+        if batch.is_written is null and current_setting('synapsedb.held_ticket', true) <> '' then
+            perform synapsedb.insert_borrowed_at_cut(target, batch.keys, batch.shards, batch.rows, batch.digests);
+        elsif batch.is_written is null then
             perform synapsedb.insert_borrowed(target, batch.keys, batch.shards, batch.rows, batch.digests);
         elsif not batch.is_written and selection ? 'condition' then
             perform synapsedb.require_current_copies(target, batch.keys, batch.rows);
@@ -300,7 +302,12 @@ begin
         if lent is not null then
             lent := lent || batch.keys;
         end if;
+        total := total + (select sum(digest) from unnest(batch.digests) digest);
     end loop;
+    if current_setting('synapsedb.borrows_early', true) = 'on' then
+        perform synapsedb.append_lock_request('synapsedb.borrowing_list', row(null, null, target, null,
+            jsonb_build_array(branch, total)::text, shards, null, 0, 'borrowing', false)::synapsedb.lock_request);
+    end if;
     if lent is not null then
         perform synapsedb.require_lent_copies(target, shards, branch, lent);
     end if;

@@ -29,6 +29,10 @@ use crate::{catalog, catch_up};
 const RESPONSE_MAX: Duration = Duration::from_millis(300);
 /// Snapshots are taken again if the owners changed meanwhile, because a new owner may not have held its commits.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 20;
+/// The reader of `synapsedb.borrow_rows()`.
+const BORROWER: &str = "borrower";
+/// The reader of `synapsedb.await_lenders()`.
+const CATCH_UP: &str = "catch-up";
 
 pub(super) struct Sources {
     pool: Arc<Pool>,
@@ -62,6 +66,10 @@ impl Sources {
         Err(Failure::transient("their owners keep changing"))
     }
 
+    pub(super) fn holds_commits(&self) -> bool {
+        !self.holding.is_empty()
+    }
+
     /// A node's response proves that it has held its commits until now.
     pub(super) async fn release_commits(&mut self) {
         let holding = std::mem::take(&mut self.holding);
@@ -85,7 +93,13 @@ impl Sources {
         backend: &mut Backend,
         request: Request,
     ) -> Result<(), Failure> {
-        self.release_commits().await;
+        if request.reader.as_deref() == Some(CATCH_UP) {
+            return await_owners(&self.pool.agent).await;
+        }
+        // Rows are borrowed before their statement takes its snapshot.
+        if self.request.is_repeatable || request.reader.as_deref() != Some(BORROWER) {
+            self.release_commits().await;
+        }
         if request.is_repeatable != self.request.is_repeatable {
             let message = "the snapshot of this transaction does not include the shards of other nodes: start it with \
                 BEGIN ISOLATION LEVEL, and do not import a snapshot";
@@ -158,10 +172,8 @@ impl Sources {
     async fn snapshot_at_cut(&mut self, readers: &BTreeSet<NodeId>) -> Result<bool, Failure> {
         let agent = self.pool.agent.clone();
         // The cut includes this node's positions, and thus every acknowledged commit.
-        let caught_up = timeout(5 * ATTEMPT, catch_up::with_owners(&agent));
-        let (caught_up, connected) = tokio::join!(caught_up, self.connect(readers));
-        let lagging = |_| Failure::transient(format_args!("node {} is lagging", agent.node));
-        connected.and(caught_up.map_err(lagging)?.map_err(Failure::transient))?;
+        let (caught_up, connected) = tokio::join!(await_owners(&agent), self.connect(readers));
+        connected.and(caught_up)?;
         // Before any pause, because a commit in progress may need the apply worker of a voter.
         self.hold_commits(readers.clone()).await?;
         let mut cut = VersionVector::new();
@@ -244,6 +256,12 @@ pub(super) async fn choose(
             missing.len()
         ))
     })
+}
+
+async fn await_owners(agent: &Agent) -> Result<(), Failure> {
+    let lagging = |_| Failure::transient(format_args!("node {} is lagging", agent.node));
+    let caught_up = timeout(5 * ATTEMPT, catch_up::with_owners(agent)).await;
+    caught_up.map_err(lagging)?.map_err(Failure::transient)
 }
 
 /// Returns the node's positions, unless it is already paused.

@@ -25,6 +25,8 @@ use crate::agent::Agent;
 pub(crate) const SERVICE: &str = "shards.ticket";
 /// How often an unused ticket checks that its transaction is still open, in case its router has failed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a ticket that holds commits checks whether its backend waits without having read other nodes.
+const HOLD_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Action {
@@ -110,6 +112,12 @@ impl Tickets {
                     Ok(()) => sources.release_commits().await,
                     Err(_) => return Ok(()),
                 },
+                () = sleep(HOLD_CHECK_INTERVAL), if sources.holds_commits() && opened.elapsed() < CHECK_INTERVAL => {
+                    let client = self.pool.agent.replication.shared_sql().await?;
+                    if !client.query_again(include_str!("../sql/has_snapshot.sql"), &[&pid]).await?.is_empty() {
+                        sources.release_commits().await;
+                    }
+                }
                 () = sleep(CHECK_INTERVAL) => {
                     let age = opened.elapsed().saturating_sub(CHECK_INTERVAL).as_secs_f64();
                     let client = self.pool.agent.replication.shared_sql().await?;

@@ -20,6 +20,7 @@ with relation as (
 select jsonb_build_array(
     (select jsonb_object_agg(relname, jsonb_build_object('column', a.attname, 'type', synapsedb.key_type(a.atttypid),
             'has_local_reads', l.reads is true, 'has_local_writes', l.writes is true,
+            'has_deferrable_checks', exists (select from pg_constraint where condeferrable and connamespace <> 'synapsedb'::regnamespace),
             'position', (select count(*) from pg_attribute where attrelid = r.oid and attnum between 1 and d.key - 1 and not attisdropped)))
         from synapsedb.distribution d join relation r on r.oid = d.relation join pg_attribute a on (a.attrelid, a.attnum) = (r.oid, d.key)
         left join synapsedb.shard_local_tables() l on l.relation = d.relation),

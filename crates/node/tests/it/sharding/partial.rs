@@ -1,6 +1,7 @@
 //! Tables whose shards are stored on only some nodes.
 
 mod backups;
+mod borrowing;
 mod costs;
 mod errors;
 mod faults;

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::pin::pin;
 
 use futures_util::future::{join, join_all};
+use synapsedb_dev::client::words;
 use synapsedb_dev::eventually;
 
 use super::{NOTICED, Session, Sharded, attempt, retry, run};
@@ -34,6 +35,7 @@ async fn locks_on_fully_stored_tables_behave_as_on_one_server() {
     the_writer_of_a_waiting_child_sees_the_updated_parent(&sharded).await;
     a_long_update_commits_by_its_third_attempt(&sharded).await;
     a_range_lock_covers_the_rows_of_its_owner(&sharded).await;
+    a_long_prepared_statement_locks_on_the_owner(&sharded).await;
     sharded.assert_agreement().await;
 }
 
@@ -71,6 +73,20 @@ async fn a_lost_lock_session_fails_the_commit_and_a_lost_client_releases_its_loc
     assert!(waits_for(&sharded, run(&writer, &sql), leave).await.is_ok());
 }
 
+async fn a_long_prepared_statement_locks_on_the_owner(sharded: &Sharded) {
+    let (b, holder, writer) = (sharded.keys[1], sharded.session().await, sharded.session().await);
+    let sql = format!("/* {} */ {}", "x".repeat(2 << 20), lock(b, 1, "update"));
+    run(&holder, "begin").await.unwrap();
+    assert_eq!(holder.execute(&sql, &[]).await.unwrap(), 1);
+    let commit = async { drop(run(&holder, "commit").await.unwrap()) };
+    waits_for(sharded, retry(&writer, &update(b, 1)), commit).await;
+    // The router must keep reading such a message after it has obtained a server connection.
+    let query = |megabytes: usize| format!("select 1 /* {} */", "x".repeat(megabytes << 20));
+    assert_eq!(holder.rows(&query(3)).await.unwrap(), ["1"]);
+    let error = holder.rows(&query(17)).await.unwrap_err();
+    assert!(words(&error).contains("more than 16 MB"), "{error:?}");
+}
+
 async fn histories(sharded: &Sharded) {
     the_last_seat_is_sold_once(sharded).await;
     a_locked_parent_blocks_new_children(sharded).await;
@@ -78,6 +94,7 @@ async fn histories(sharded: &Sharded) {
     a_lock_blocks_one_row_until_its_savepoint_is_rolled_back(sharded).await;
     opposite_orders_fail_one_transaction(sharded).await;
     waits_end_like_local_ones(sharded).await;
+    a_failed_wait_ends_an_implicit_transaction(sharded).await;
     every_statement_sees_acknowledged_commits(sharded).await;
 }
 
@@ -181,6 +198,17 @@ async fn waits_end_like_local_ones(sharded: &Sharded) {
     for session in [holder, waiter] {
         run(&session, "rollback").await.unwrap();
     }
+}
+
+async fn a_failed_wait_ends_an_implicit_transaction(sharded: &Sharded) {
+    let (b, client) = (sharded.keys[1], sharded.session().await);
+    let holder = begin_on(sharded, b).await;
+    run(&holder, &lock(b, 1, "update")).await.unwrap();
+    let sql = "select from event where k + 0 = $1 for update nowait";
+    let error = client.execute(sql, &[&b]).await.unwrap_err();
+    assert_eq!(error.code().map(|code| code.code()), Some("55P03"));
+    run(&holder, "rollback").await.unwrap();
+    assert_eq!(client.execute(sql, &[&b]).await.unwrap(), 2);
 }
 
 async fn every_statement_sees_acknowledged_commits(sharded: &Sharded) {
@@ -389,7 +417,7 @@ pub(super) async fn waits_for<T: std::fmt::Debug>(
 ) -> T {
     let (mut statement, sql) = (
         pin!(statement),
-        "select pid from pg_locks where not granted and locktype in ('transactionid', 'advisory')",
+        "select pid from pg_locks where not granted and locktype in ('transactionid', 'advisory', 'relation')",
     );
     let is_waiting = eventually("the statement waits", NOTICED, async || {
         let waits = join_all(sharded.cluster.nodes().iter().map(|node| node.rows(sql))).await;
@@ -450,6 +478,93 @@ async fn indirect_locks_and_unusual_schemas_work_across_owners() {
         .await;
     assert_eq!(retry(&session, "select buyer from ticket").await, ["1"]);
     a_migration_continues_while_it_blocks_replication(&sharded).await;
+    a_lock_finds_rows_whose_values_the_statement_does_not_show(&sharded).await;
+    only_the_owner_moves_a_row_to_another_partition(&sharded).await;
+    a_migration_and_a_row_lock_wait_for_each_other(&sharded).await;
+}
+
+async fn a_lock_finds_rows_whose_values_the_statement_does_not_show(sharded: &Sharded) {
+    let (b, session) = (sharded.keys[1], sharded.session().await);
+    let schema = "create schema api; create view api.event as select k, id + 100 as id from event;
+        create function renumber() returns trigger language plpgsql as 'begin new.id := new.id % 100; return new; end';
+        create trigger renumber before insert on event for each row execute function renumber()";
+    retry(&session, schema).await;
+    let upsert = |id| {
+        format!(
+            "insert into event (k, id) values ({b}, {id}) on conflict (k, id) do update set n = 0 where false"
+        )
+    };
+    for statements in [
+        vec![format!("select from api.event where k = {b} and id = 101 for update")],
+        vec![upsert(101)],
+        vec![format!("prepare keep as {}", upsert(1)), "execute keep".to_owned()],
+    ] {
+        let holder = sharded.session().await;
+        let all = ["begin", "delete from cart where false"]
+            .into_iter()
+            .chain(statements.iter().map(String::as_str));
+        run_all(&holder, &Vec::from_iter(all)).await.unwrap();
+        let commit = async { drop(run(&holder, "commit").await.unwrap()) };
+        waits_for(sharded, retry(&session, &update(b, 1)), commit).await;
+    }
+    let holder = begin_on(sharded, b).await;
+    run(&holder, &lock(b, 1, "update")).await.unwrap();
+    run(&session, &format!("prepare probe as {}", lock(b, 1, "update nowait"))).await.unwrap();
+    assert_eq!(run(&session, "execute probe").await.unwrap_err().0, "55P03");
+    run(&holder, "rollback").await.unwrap();
+}
+
+async fn only_the_owner_moves_a_row_to_another_partition(sharded: &Sharded) {
+    let (b, session) = (sharded.keys[1], sharded.session().await);
+    let schema = "create table sale (k int, state int, tip int) partition by list (state);
+        create table sale_0 partition of sale for values in (0); create table sale_1 partition of sale default;
+        select synapsedb.distribute('sale', 'k')";
+    attempt(&session, &[schema, &format!("insert into sale values ({b}, 0)")]).await.unwrap();
+    assert_eq!(attempt(&session, &["update sale set state = 1"]).await.unwrap_err().0, "0A000");
+    let on_owner = format!("update sale set state = 1 where k = {b}");
+    let others =
+        ["begin", "update sale set state = 2", "delete from sale_1 returning state", "commit"];
+    retry(&session, &on_owner).await;
+    assert_eq!(attempt(&session, &others).await.unwrap(), ["2"]);
+    let cascade = "create table shop (k int primary key);
+        alter table sale add foreign key (k) references shop on delete cascade,
+            add foreign key (tip) references shop on delete set null";
+    let (shop, sale) =
+        (format!("insert into shop values ({b})"), format!("insert into sale values ({b}, 0)"));
+    attempt(&session, &[cascade, &shop, &sale]).await.unwrap();
+    let twice = ["begin", "update sale set tip = null", "update sale set state = 1"];
+    assert_eq!(attempt(&session, &twice).await.unwrap_err().0, "0A000");
+    attempt(&session, &["begin", twice[1], "delete from shop", "commit"]).await.unwrap();
+}
+
+async fn a_migration_and_a_row_lock_wait_for_each_other(sharded: &Sharded) {
+    let (b, migration) = (sharded.keys[1], sharded.session().await);
+    let close = format!("update shift set \"begin\" = 7 where k = {b}");
+    let locking = format!("select \"begin\" from shift where k = {b} for update");
+    let is_waiting = async |sql: &str| {
+        let sql = format!("select true from pg_stat_activity where {sql} limit 1");
+        let owner = sharded.cluster.node(sharded.nodes[1]).agent_server();
+        eventually("a session waits", NOTICED, async || owner.shows(&sql, &["t"]).await).await;
+    };
+    let buyer = begin_on(sharded, b).await;
+    run(&buyer, &locking).await.unwrap();
+    attempt(&migration, &["begin", "create table closed (n int)"]).await.unwrap();
+    let release = async {
+        is_waiting("application_name like 'synapsedb barrier %' and wait_event = 'relation'").await;
+        run(&buyer, "commit").await.unwrap();
+    };
+    join(run(&migration, &close), release).await.0.unwrap();
+    let commit = async {
+        is_waiting("wait_event = 'PgSleep'").await;
+        run(&migration, "commit").await.unwrap();
+    };
+    let unrelated = ["begin isolation level repeatable read", &lock(b, 2, "update"), "commit"];
+    attempt(&buyer, &unrelated).await.unwrap();
+    let repeatable = [unrelated[0], &locking, "commit"];
+    assert_eq!(join(attempt(&buyer, &repeatable), commit).await.0.unwrap(), ["7"]);
+    let late_ddl =
+        ["begin", "select from shift for update", "alter table shift add unique (k, note)"];
+    assert_eq!(attempt(&migration, &late_ddl).await.unwrap_err().0, "0A000");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -577,4 +692,41 @@ async fn a_migration_continues_while_it_blocks_replication(sharded: &Sharded) {
         run(&migration, sql).await.unwrap();
     }
     sharded.assert_agreement().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deferred_constraints_see_acknowledged_commits() {
+    let setup = "create table parent (k int primary key); create table gate (k int primary key);
+        create table child (k int primary key references parent deferrable initially deferred);
+        select synapsedb.distribute(t, 'k') from unnest('{child,parent,gate}'::regclass[]) t";
+    let sharded = Sharded::start(setup).await;
+    let (key, primary) = (sharded.keys[1], sharded.cluster.node(sharded.nodes[0]));
+    let (client, other, pause) =
+        (sharded.session().await, sharded.session().await, primary.session().await);
+    for check in ["commit", "set constraints all immediate"] {
+        retry(
+            &other,
+            &format!("insert into parent values ({key}); insert into child values ({key})"),
+        )
+        .await;
+        let delete = format!("delete from parent where k = {key}");
+        attempt(&client, &["begin", "select pg_advisory_xact_lock(1)", &delete]).await.unwrap();
+        // The primary cannot apply the deletion of the child until this lock is released.
+        pause.rows("begin; lock gate in share mode").await.unwrap();
+        let statements = [
+            "begin",
+            &format!("delete from child where k = {key}"),
+            &format!("delete from gate where k = {key}"),
+            &format!("insert into gate values ({key})"),
+            "commit",
+        ];
+        attempt(&other, &[&statements.join("; ")]).await.unwrap();
+        let release = async {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            drop(pause.rows("rollback").await);
+        };
+        join(run(&client, check), release).await.0.unwrap();
+        run(&client, "commit").await.unwrap();
+        assert_eq!(retry(&client, "select count(*) from parent").await, ["0"]);
+    }
 }

@@ -26,6 +26,8 @@ const DEPTH_MAX: u32 = 4;
 const WITH_HOLD: i64 = 0x20;
 /// PostgreSQL's `ShareLock`, the weakest mode that blocks writers.
 const SHARE_LOCK: i64 = 5;
+/// The weakest mode, which every read takes.
+const ACCESS_SHARE_LOCK: i64 = 1;
 
 /// How `definitions.sql` starts the source of a routine in another language.
 const FOREIGN_SOURCE: &str = "execute unknown(";
@@ -292,7 +294,12 @@ impl Analysis {
                 }
                 find(fields, "RangeVar").into_iter().for_each(|it| self.write(Access::Write, it));
             }
-            "LockStmt" if fields["mode"].as_i64() < Some(SHARE_LOCK) => {}
+            "LockStmt" if fields["mode"] == ACCESS_SHARE_LOCK => {}
+            "LockStmt" if fields["mode"].as_i64() < Some(SHARE_LOCK) => {
+                for name in find(fields, "RangeVar").into_iter().map(|it| text(&it["relname"])) {
+                    self.effects.insert_item(Item::WriterLock(name.into()));
+                }
+            }
             "LockStmt" => {
                 self.effects.insert(&[E::NodeLocal]);
                 self.lock(fields, |name| Item::TableLock(name.into()));

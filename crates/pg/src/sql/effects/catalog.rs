@@ -151,7 +151,11 @@ impl Catalog {
                 Item::RowLock(name) => (name, Item::RowLock),
                 Item::ConflictLock(name) if !name.is_empty() => (name, Item::ConflictLock),
                 Item::TableLock(name) => (name, Item::TableLock),
-                Item::ConflictLock(_) | Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {
+                Item::ConflictLock(_)
+                | Item::WriterLock(_)
+                | Item::Setting(_)
+                | Item::Sequence(_)
+                | Item::Missing(_) => {
                     resolved.insert_item(item.clone());
                     continue;
                 }
@@ -324,9 +328,11 @@ fn generalized(effects: &Effects) -> Effects {
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),
-            Item::Setting(_) | Item::RowLock(_) | Item::ConflictLock(_) | Item::Missing(_) => {
-                general.insert_item(item.clone())
-            }
+            Item::Setting(_)
+            | Item::RowLock(_)
+            | Item::WriterLock(_)
+            | Item::ConflictLock(_)
+            | Item::Missing(_) => general.insert_item(item.clone()),
         }
     }
     general

@@ -86,6 +86,8 @@ pub enum Item {
     ConflictLock(Arc<str>),
     /// Locks this table against writers.
     TableLock(Arc<str>),
+    /// Locks this table in a mode that permits other writers.
+    WriterLock(Arc<str>),
     /// Appears to call or insert into an object that the catalog lacks.
     Missing(Arc<str>),
 }
@@ -105,6 +107,7 @@ impl Item {
             Self::Setting(_) => Effect::SetsComputed,
             Self::Sequence(_) => Effect::DrawsAny,
             Self::RowLock(_) | Self::ConflictLock(_) | Self::TableLock(_) => Effect::LocksAny,
+            Self::WriterLock(_) => Effect::NodeLocal,
             Self::Missing(_) => Effect::Draws,
         }
     }
@@ -189,6 +192,7 @@ impl Effects {
                 | Item::RowLock(_)
                 | Item::ConflictLock(_)
                 | Item::TableLock(_)
+                | Item::WriterLock(_)
                 | Item::Missing(_) => true,
                 Item::Setting(_) => false,
             })

@@ -125,6 +125,11 @@ impl MarkerState {
         self.wrote
     }
 
+    /// Whether a statement of the open batch has been executed.
+    pub(crate) fn has_executed(&self) -> bool {
+        self.batch.executed
+    }
+
     pub(crate) fn note_write(&mut self) {
         self.wrote = true;
     }

@@ -325,17 +325,21 @@ impl Forwarder<'_, '_> {
         Some(self.replace_with_error(&sql, length))
     }
 
-    /// Refuses a query string that commits before its end if its row locks would have to be claimed first.
+    /// Refuses a query string that can commit before its end if its locks would have to be claimed first.
     fn refuse_row_locks(&mut self, length: usize) -> Option<Step> {
         if !self.shards.has_row_locks() {
             return None;
         }
-        let sql = raise(
-            "0A000",
-            "cannot lock rows in a query string that commits before its end",
-            "The database has distributed tables. The string was not executed.",
-            "Send each transaction as a separate query string.",
-        );
+        let (message, hint) = if length > QUERY_BYTES_MAX {
+            ("cannot run a query string of more than 16 MB", "Split it, or use COPY.")
+        } else {
+            (
+                "cannot lock rows or tables in a query string that commits before its end",
+                "Send each transaction as a separate query string.",
+            )
+        };
+        let detail = "The database has distributed tables. The string was not executed.";
+        let sql = raise("0A000", message, detail, hint);
         Some(self.replace_with_error(&sql, length))
     }
 

@@ -104,6 +104,13 @@ impl Wrapper {
         self.resubmission.as_ref().is_some_and(|resubmission| resubmission.is_hidden_block)
     }
 
+    /// The request has left a block open. If the router commits it, the router has also begun it.
+    pub(crate) fn note_open_block(&mut self) {
+        if let Some(resubmission) = &mut self.resubmission {
+            resubmission.is_hidden_block |= resubmission.statement.is_none();
+        }
+    }
+
     /// Whether the resubmitted Query must precede the client's next message.
     pub(crate) fn must_resubmit(&self) -> bool {
         self.unsent_query.is_some()

@@ -16,6 +16,7 @@ use crate::session::commit::scope::Commit;
 use crate::session::downstream::ResponseForwarder;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{self, Forwarder};
+use crate::wire::messages::{HEADER_BYTES, header};
 use crate::wire::splice::Splice;
 
 fn lost(error: io::Error) -> StopReason {
@@ -76,7 +77,8 @@ impl Session {
                 && (self.is_ending()
                     || server.is_bracketed
                     || self.settings.is_used()
-                        && (self.may_release() || self.completion.ready.is_held()))
+                        && (self.may_release() && !self.awaits_long_message()
+                            || self.completion.ready.is_held()))
             {
                 return Poll::Ready(StopReason::Quiet);
             }
@@ -112,6 +114,13 @@ impl Session {
             && !self.client.inbox.is_fresh()
             && !self.commit.scope.is_probing()
             && server.is_quiet()
+    }
+
+    /// Whether more of a long message must arrive before it is examined. A session without a server reads no more.
+    fn awaits_long_message(&self) -> bool {
+        let inbox = &self.client.inbox;
+        inbox.len() >= self.context.worker.query_bytes_max()
+            && matches!(header(inbox), Ok(Some((_, length))) if inbox.len() < HEADER_BYTES + length)
     }
 
     /// Forwards client input, and returns whether it made progress. Unprocessed input survives a lost server.

@@ -258,7 +258,7 @@ impl Session {
     /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
     /// transaction's outcome.
     pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
-        self.shards.row_locks.note_loss();
+        self.shards.row_locks.note_interruption();
         if Box::pin(terminations::is_deliberate(self.context.cluster(), &checkout.server)).await {
             let last = checkout.server.fatal.clone().unwrap_or_default();
             self.close_checkout(checkout);

@@ -37,11 +37,15 @@ pub(crate) struct Demand {
     pub(crate) ranges: Option<Vec<(String, u8)>>,
     /// They can lock any row or table.
     pub(crate) locks_any: bool,
+    /// They lock an undistributed table against writes.
+    pub(crate) locks_table: bool,
     pub(super) events: Events,
     /// Whether the transaction is certain to keep its first snapshot, if they affect that.
     pub(crate) keeps_snapshot: Option<bool>,
     /// A distributed table that they lock.
     pub(crate) table_lock: Option<String>,
+    /// They can make deferred constraints immediate.
+    pub(crate) sets_constraints: bool,
     /// They call a routine that ends transactions.
     pub(crate) commits: bool,
     /// The value of `synapsedb.shard_key` after them.
@@ -67,6 +71,36 @@ impl Demand {
         }
     }
 
+    /// Adds the prepared statement that an EXECUTE runs. One whose text is unknown can lock any row.
+    pub(super) fn add_executed(
+        &mut self,
+        cache: &StatementCache,
+        catalog: &Arc<Catalog>,
+        text: Option<&[u8]>,
+    ) {
+        let (commands, parameters) = (self.events.commands, Parameters::default());
+        if let Some(text) = text {
+            self.add(cache, catalog, text, &parameters);
+            self.events.commands = commands;
+        } else {
+            self.lock_any_row();
+        }
+    }
+
+    /// Adds a statement that is too long to be examined.
+    pub(super) fn add_unknown(&mut self) {
+        self.lock_any_row();
+        (self.reads, self.locks_any) = (true, true);
+        let events = &mut self.events;
+        (events.commands, events.is_ending) = (events.commands + 1, false);
+        (events.runs_code, events.has_cursor) = (true, true);
+    }
+
+    fn lock_any_row(&mut self) {
+        self.row_locks.insert(claim(None, &[], &Parameters::default()));
+        self.conflict_locks.push(conflict_claim("", &[], &Parameters::default()));
+    }
+
     pub(super) fn add_statement(
         &mut self,
         catalog: &Catalog,
@@ -74,7 +108,15 @@ impl Demand {
         parameters: &Parameters<'_>,
     ) {
         match statement.kind(catalog) {
-            Kind::Setup { is_serializable, key, keeps_snapshot, is_savepoint, is_reset } => {
+            Kind::Setup {
+                is_serializable,
+                key,
+                keeps_snapshot,
+                is_savepoint,
+                is_reset,
+                sets_constraints,
+            } => {
+                self.sets_constraints |= sets_constraints;
                 self.keeps_snapshot = keeps_snapshot.or(self.keeps_snapshot);
                 self.events.sets_savepoint |= is_savepoint;
                 self.events.sets_late_savepoint |= *is_savepoint && self.events.commands > 0;
@@ -145,7 +187,12 @@ impl Demand {
                 Item::TableLock(table) if catalog.keys.contains_key(&**table) => {
                     self.table_lock = Some(table.to_string())
                 }
-                Item::TableLock(_) | Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {}
+                Item::TableLock(_) => self.locks_table = true,
+                // Only the primary has the conflicting locks of an undistributed table.
+                Item::WriterLock(table) => {
+                    self.needs_primary |= !catalog.keys.contains_key(&**table)
+                }
+                Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {}
             }
         }
         for target in locked {

@@ -10,10 +10,12 @@ mod local;
 mod permit;
 mod placement;
 mod plans;
+mod prepared;
 mod primary_locks;
 pub(super) mod remote;
 mod remote_shards;
 pub(super) mod request;
+mod rewriting;
 mod rounds;
 mod row_locks;
 mod row_versions;
@@ -55,8 +57,7 @@ pub(crate) struct ShardState {
     pub(super) primary_locks: primary_locks::PrimaryLocks,
     pub(super) row_locks: row_locks::RowLocks,
     pub(super) violations: Repetitions,
-    /// The rows that the statements of SQL's PREPARE lock.
-    prepared_locks: BTreeSet<String>,
+    prepared: prepared::PreparedTexts,
     channels: BTreeSet<Arc<str>>,
     /// It may have created a temporary object, which can hide or read a partially stored table.
     has_temporary: bool,
@@ -93,6 +94,8 @@ struct Transaction {
     claimed_rows: BTreeSet<String>,
     /// Its computed SQL may have locked a distributed table.
     may_lock_tables: bool,
+    /// It may have locked any table against writes.
+    records_table_locks: bool,
     /// One of its statements names `setval`.
     sets_sequence: bool,
     /// Deferred triggers may be pending.
@@ -142,6 +145,13 @@ impl Transaction {
         (self.has_caught_up, self.has_round, self.deferred) = (false, false, None);
     }
 
+    /// Deferred triggers take new snapshots, so they wait like a statement. Those of shard-local writes need not.
+    fn precede_deferred_triggers(&mut self) {
+        if self.has_round && !self.has_caught_up {
+            (self.owes_wait, self.deferred) = (true, None);
+        }
+    }
+
     /// Records the settings that restrict shard-local statements.
     fn note_settings(&mut self, text: &[u8], traits: Flags) {
         if traits.has(Flags::UTILITY.with(Flags::MAY_SET).with(Flags::SETS_LOCALLY)) {
@@ -156,7 +166,7 @@ impl ShardState {
     pub(super) fn has_checks(&self) -> bool {
         let transaction = &self.transaction;
         transaction.has_deferred_triggers
-            || transaction.may_lock_tables
+            || transaction.records_table_locks
             || !transaction.claimed_rows.is_empty()
             || self.row_locks.needs_votes()
     }
@@ -178,8 +188,10 @@ impl ShardState {
         let permit = has_routine.then(|| Permit::ROUTINES_SQL.to_owned());
         let tables = std::mem::take(&mut self.transaction.may_lock_tables)
             .then(|| "select synapsedb.check_table_locks()".to_owned());
+        let record = std::mem::take(&mut self.transaction.records_table_locks)
+            .then(|| "select synapsedb.record_table_locks()".to_owned());
         let claims = (!locks.is_empty()).then(claim);
-        [permit, triggers, tables, claims, self.row_locks.take_vote_check()]
+        [permit, triggers, tables, record, claims, self.row_locks.take_vote_check()]
             .into_iter()
             .flatten()
             .collect()
@@ -193,7 +205,7 @@ impl ShardState {
     pub(super) fn has_row_locks(&self) -> bool {
         let transaction = &self.transaction;
         self.row_locks.has_any()
-            || transaction.may_lock_tables
+            || transaction.records_table_locks
             || !transaction.claimed_rows.is_empty()
     }
 

@@ -37,7 +37,10 @@ impl ShardState {
     }
 
     /// Takes an error of the server, and returns the one that replaces it.
-    pub(crate) fn note_error(&self, server: &mut Connection, body: &[u8]) -> Option<Bytes> {
+    pub(crate) fn note_error(&mut self, server: &mut Connection, body: &[u8]) -> Option<Bytes> {
+        if self.transaction.remote.has_borrowed && error_field(body, b'C') == Some("40001") {
+            self.row_locks.note_interruption();
+        }
         // The server may have skipped DISCARD PLANS.
         if server.routine_plans == RoutinePlans::Discarded {
             server.routine_plans = RoutinePlans::Cached;

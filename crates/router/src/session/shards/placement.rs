@@ -6,7 +6,6 @@ use std::sync::Arc;
 use synapsedb_cluster::lock_service::RowRange;
 use synapsedb_cluster::shard_service::Catalog;
 use synapsedb_core::shard::Shard;
-use synapsedb_pg::sql::prepared_names;
 use synapsedb_pg::sql::traits::{Flags, contains};
 
 use super::bind::Parameters;
@@ -108,8 +107,17 @@ impl Forwarder<'_, '_> {
         } else if let Some(wait) = self.required_move(&demand, visited, access) {
             return Some(wait);
         }
-        let transaction = &self.shards.transaction;
         let is_rollback = |traits: Flags| traits.has(Flags::END) && !traits.has(Flags::COMMITS);
+        if !demand.reads
+            && self.server.status == b'T'
+            && self.commit.marking.may_have_written()
+            && catalog.keys.values().next().is_some_and(|key| key.has_deferrable_checks)
+            && !self.routing.has_own_consistency()
+            && (demand.sets_constraints || demand.events.ends && !self.all_statements(is_rollback))
+        {
+            self.shards.transaction.precede_deferred_triggers();
+        }
+        let transaction = &self.shards.transaction;
         let waits = transaction.owes_wait && (demand.reads || !self.all_statements(is_rollback))
             || demand.reads && !transaction.has_caught_up && !self.routing.has_own_consistency();
         let is_retry = self.shards.row_locks.is_retry(demand.digest, self.server.node());
@@ -233,24 +241,22 @@ impl Forwarder<'_, '_> {
         let traits = self.context.worker.traits(text);
         demand.ranges = self.shards.row_locks.collects_ranges().then(Vec::new);
         demand.add(cache, catalog, text, &parameters);
-        if traits.has(Flags::UTILITY)
-            && traits.has(Flags::MAY_HOLD)
-            && demand.needs_primary
-            && contains(text, b"prepare")
+        if tag == b'B' && self.statements.bound_statement(body).is_empty()
+            || tag == b'Q' && length > QUERY_BYTES_MAX
         {
-            self.shards.prepared_locks.extend(demand.row_locks.iter().cloned());
+            demand.add_unknown();
         }
-        for name in if demand.needs_primary { prepared_names::executed(text) } else { Vec::new() } {
-            match self.statements.prepared_text(name.as_bytes()) {
-                Some((text, _)) => demand.add(cache, catalog, text, &Parameters::default()),
-                None => demand.row_locks.extend(self.shards.prepared_locks.iter().cloned()),
+        if demand.needs_primary {
+            for name in self.shards.prepared.follow(text) {
+                let known = self.statements.prepared_text(name.as_bytes()).map(|(text, _)| text);
+                demand.add_executed(cache, catalog, known.or(self.shards.prepared.get(&name)));
             }
         }
         if self.context.route().to == Endpoint::Write {
             self.moves.history.note(text, traits);
         }
         let (takes_lock, may_write) = (!demand.row_locks.is_empty(), self.may_write(traits));
-        self.shards.message.wraps_routine = takes_lock || !demand.commits;
+        self.shards.message.wraps_routine = takes_lock || demand.locks_table || !demand.commits;
         if takes_lock {
             self.commit.marking.note_write();
             self.context.try_use_shard_map();
@@ -278,6 +284,7 @@ impl Forwarder<'_, '_> {
             return transaction.claimed_rows.append(&mut claims);
         }
         transaction.may_lock_tables |= demand.locks_any;
+        transaction.records_table_locks |= demand.locks_any || demand.locks_table;
         demand.events.locks_rows = !claims.is_empty();
         claims.extend(demand.conflict_locks.drain(..));
         self.shards.row_locks.note_execution(&demand.events, claims, is_bind);

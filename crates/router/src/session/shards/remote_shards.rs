@@ -16,7 +16,8 @@ use synapsedb_pg::sql::{commits, effects, schema_lock};
 use super::bind::Parameters;
 use super::permit::Preamble;
 use super::remote::{Stop, Wait};
-use super::{NOT_EXECUTED, ShardWait, has_lock_sessions};
+use super::rewriting::Statement;
+use super::{NOT_EXECUTED, ShardWait};
 use crate::config::Endpoint;
 use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
@@ -28,19 +29,6 @@ use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 /// The statements that take no snapshot.
 const WITHOUT_SNAPSHOT: &str = "abort begin checkpoint commit end fetch listen lock move notify release reset \
     rollback savepoint set show start unlisten";
-
-/// A statement that needs a permit.
-struct Statement {
-    /// Its position in the query string.
-    number: usize,
-    /// The analysis with the router's catalog.
-    outline: Rc<Analysis>,
-    analysis: Rc<Analysis>,
-    /// Only the missing shards.
-    needs: Needs,
-    /// The stored shards too.
-    shards: ShardSet,
-}
 
 /// The usual statements need no lexer.
 fn usual_verb(statement: &[u8]) -> Option<&'static str> {
@@ -70,14 +58,6 @@ fn needs_permit(statement: &[u8]) -> bool {
         "prepare" => effects::names(statement) != ["prepare", "transaction"],
         _ => takes_snapshot(statement),
     }
-}
-
-/// The query that sets what `shard_writes.sql` needs to know about a request.
-fn write_settings(ticket: &str, is_upsert: bool) -> String {
-    format!(
-        "select pg_catalog.set_config('synapsedb.ticket', '{ticket}', true), \
-         pg_catalog.set_config('synapsedb.is_upsert', '{is_upsert}', true)"
-    )
 }
 
 impl Forwarder<'_, '_> {
@@ -346,7 +326,12 @@ impl Forwarder<'_, '_> {
         }
         let is_private = self.shards.has_temporary || self.shards.transaction.remote.has_new_object;
         let mut analysis = outline.clone();
-        if (outline.is_query && is_private || outline.needs_plan(lacks_shards))
+        // A plan makes it wait for the earlier statements of a pipeline before it pauses any commits.
+        let marking = &self.commit.marking;
+        let follows_statements = lacks_shards
+            && marking.has_executed()
+            && (needs.written.len() > 1 || needs.read.len() > 1 && marking.may_have_written());
+        if (outline.is_query && is_private || outline.needs_plan(lacks_shards) || follows_statements)
             && schema.is_guarded
             // EXPLAIN can run a shard-local routine, whose statement is never rewritten.
             && needs.local.is_none()
@@ -487,67 +472,5 @@ impl Forwarder<'_, '_> {
             || before(|it| !it.shards.is_empty())
                 .is_some_and(|all| all.iter().any(|it| effects::names(it) == ["reset", "all"]));
         if is_refused { Err(Refusal::not_alone()) } else { Ok(()) }
-    }
-
-    /// Rewrites the first statement if it reads other nodes. Returns the statement that borrows rows, and the numbers
-    /// of its parameters.
-    fn rewrite(
-        &mut self,
-        all: &[&[u8]],
-        statements: &[Statement],
-        execution: Execution<'_>,
-    ) -> Result<Option<(String, Vec<usize>)>, Stop> {
-        let (encoding, shards) = (self.encoding(), &mut *self.shards);
-        let (remote, message) = (&mut shards.transaction.remote, &mut shards.message.remote);
-        let reader = statements.first().filter(|statement| !statement.needs.read.is_empty());
-        let writers: Vec<_> =
-            statements.iter().filter(|statement| !statement.needs.written.is_empty()).collect();
-        let consistent = reader.filter(|reader| {
-            !remote.is_repeatable && (!reader.needs.is_single_read || reader.analysis.is_cursor)
-        });
-        if remote.ticket.is_none()
-            && (!writers.is_empty() || reader.is_some() && consistent.is_none())
-        {
-            return Err(Stop::Wait(Wait::TransactionTicket(None)));
-        } else if let Some(reader) = consistent.filter(|_| message.snapshots.is_none()) {
-            return Err(Stop::Wait(Wait::Snapshots(reader.needs.read)));
-        }
-        let had_borrowed = std::mem::replace(&mut remote.has_borrowed, execution.has_borrowed);
-        let ticket = remote.ticket.as_ref().map_or("", |ticket| ticket.id());
-        let worker =
-            statements.first().filter(|it| !it.needs.written.is_empty() && execution.takes_jobs());
-        if let Some(Statement { number, analysis, .. }) = reader.or(worker) {
-            let sql =
-                encoding
-                    .encode(execution.reading(
-                        message.snapshots.as_ref().map_or(ticket, |ticket| ticket.id()),
-                    )?)?;
-            message.rewritten =
-                Some([&all[..*number], &[&sql], &all[number + 1..]].concat().join(&b';'));
-            let has_portal_name =
-                self.data[self.at] == b'B' && self.data.get(self.at + HEADER_BYTES) != Some(&0);
-            remote.statements.extend(
-                message
-                    .snapshots
-                    .take()
-                    .map(|ticket| (ticket, analysis.is_cursor || has_portal_name)),
-            );
-        }
-        if writers.is_empty() {
-            return Ok(None);
-        }
-        let is_upsert = statements.iter().any(|it| !it.needs.upserts.is_empty());
-        let (mut sql, mut used) = (write_settings(ticket, is_upsert), Vec::new());
-        if had_borrowed && has_lock_sessions(self.context) {
-            sql += ", synapsedb.return_unused_copies()";
-        }
-        for Statement { number, analysis, .. } in writers {
-            sql += &Execution { analysis, ..execution }
-                .borrowing(&mut used, *number == statements[0].number);
-        }
-        // Deferred constraints must see the borrowed rows.
-        shards.transaction.has_deferred_triggers = true;
-        self.commit.marking.note_write();
-        Ok(Some((sql, used)))
     }
 }

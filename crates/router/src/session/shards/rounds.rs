@@ -109,6 +109,7 @@ impl ShardState {
             .map_err(failed)?;
         if responses.row == [Some("t".to_owned())] {
             (self.transaction.has_caught_up, self.transaction.keeps_snapshot) = (true, Some(true));
+            self.transaction.owes_wait &= !self.transaction.has_round;
         } else {
             let message = "could not serialize access due to a concurrent change on another node";
             let detail =

@@ -63,6 +63,7 @@ pub(super) enum Kind {
         keeps_snapshot: Option<bool>,
         is_savepoint: bool,
         is_reset: bool,
+        sets_constraints: bool,
     },
     /// It commits or rolls back, the latter possibly to a savepoint.
     End {
@@ -122,6 +123,7 @@ impl Kind {
                 keeps_snapshot: keeps_snapshot(&names),
                 is_savepoint: verb == "savepoint",
                 is_reset: verb == "reset",
+                sets_constraints: verb == "set" && has("constraints"),
             };
         } else if matches!(verb, "commit" | "end" | "rollback" | "abort") {
             return Self::End { is_partial: has("to") };

@@ -58,5 +58,9 @@ begin ;; insert into account (k) select generate_series(400, 430) ;;
     do 'begin insert into account (k) select generate_series(1, 30) on conflict do nothing; end'
 create table inbox (k int); create rule pass as on insert to inbox do instead insert into account (k) values (new.k) on conflict do nothing ;;
     insert into inbox select k from entry
+create function post(key int) returns int language sql as 'insert into inbox values (key); select 1' ;; select sum(post(k)) from entry
+drop table inbox ;; create function bump_each(key int) returns int language plpgsql as 'declare r record; begin
+    for r in insert into account (k) values (key) on conflict do nothing returning k loop end loop; return 1; end' ;;
+    select sum(bump_each(k)) from account
 do $$ begin execute 'analyze account; table account'; end $$
 select from public.account where exists (select from memo account where account.k = public.account.k)

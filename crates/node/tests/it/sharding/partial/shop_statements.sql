@@ -128,6 +128,10 @@ select count(*) from entry where nick <> 'ann' collate "default"
 select count(distinct k) from entry where word = coalesce('ann', nick) and nick = 'ANN'
 select count(*) from (select word from entry union all select nick from entry where false) u where word = 'ann'
 with changed as (update entry set extra = 1 where same(address, 'ann') and word = 'Ann' returning k) select count(*) from changed
+select count(*) from entry where word < coalesce('a', current_user)
+select count(*) from entry where word::information_schema.character_data < 'a'
+select count(*) from entry where email(word) = 'ann'
+select count(*) from entry a join entry b on a.word = b.nick where b.nick = 'ann' and b.k < 4
 -- Only a schema distinguishes these tables.
 create table types.labeled as select 60 as k
 select count(*) from public.labeled, types.labeled where public.labeled.k > types.labeled.k
@@ -139,3 +143,6 @@ select count(distinct public.labeled.k) from labeled where labeled.k > 0
 do $$ begin execute '/* a; b */ create index on entry (extra);'; analyze entry; end $$
 create function enter(key int) returns int language sql as 'insert into labeled values (key) returning k' ;;
     select sum(enter(k + 2000)) from account ;; select count(*) from labeled
+create function enter_each(key int) returns void language plpgsql
+    as 'declare r record; begin for r in execute ''insert into labeled values ($1) returning k'' using key loop end loop; end' ;;
+    select count(enter_each(k + 4000)) from account ;; select count(*) from labeled

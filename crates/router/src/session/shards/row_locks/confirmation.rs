@@ -165,9 +165,9 @@ impl RowLocks {
                 // The locks must precede the snapshot.
                 let first_use = if status.keeps_snapshot { 0 } else { span.first_command };
                 self.transaction.first_use.get_or_insert(first_use);
-                let waits = span.policy == WaitPolicy::Wait;
+                let policy = span.policy;
                 let conditions =
-                    Conditions { keeps_snapshot: status.keeps_snapshot, is_compound, waits };
+                    Conditions { keeps_snapshot: status.keeps_snapshot, is_compound, policy };
                 let (plan, places) =
                     self.plan(waiter, &status, std::mem::take(&mut requests), conditions).await?;
                 let Status { lock_timeout_ms, .. } = status;

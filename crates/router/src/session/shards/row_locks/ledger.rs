@@ -6,6 +6,8 @@ use serde::Deserialize;
 use synapsedb_cluster::lock_service::{Predecessors, RowLock};
 use synapsedb_core::ids::NodeId;
 
+use super::span::WaitPolicy;
+
 /// The most rows that are remembered. A forgotten row is locked again, and is not locked in advance by a retry.
 pub(super) const ROWS_MAX: usize = 100_000;
 /// The weakest lock mode.
@@ -40,6 +42,8 @@ pub(super) enum Cause {
     EarlierLock,
     Write,
     Reference,
+    /// The request is for the lock that a write takes on an undistributed table.
+    Table,
 }
 
 /// How the statements that made some requests have run.
@@ -48,7 +52,7 @@ pub(super) struct Conditions {
     pub(super) keeps_snapshot: bool,
     /// They may have taken new snapshots after their local locks.
     pub(super) is_compound: bool,
-    pub(super) waits: bool,
+    pub(super) policy: WaitPolicy,
 }
 
 /// A row on a node. Rows are locked in this order, so that owners precede copies and transactions rarely deadlock.
@@ -64,6 +68,8 @@ pub(super) struct Row {
 struct Record {
     /// The mode that a retry takes in advance.
     wanted: u8,
+    /// Whether it may wait for that lock.
+    waits: bool,
     held: u8,
     /// The confirmation that took the lock; 0 if it was taken in advance.
     batch: u32,
@@ -96,7 +102,7 @@ impl Ledger {
         for node in others.iter().filter(|node| request.locks_copies || Some(**node) == owner) {
             let (table, key) = (request.table.clone(), request.key.clone());
             let row = Row { is_copy: Some(*node) != owner, node: *node, table, key };
-            if !row.is_copy && request.cause != Cause::Write {
+            if !row.is_copy && !matches!(request.cause, Cause::Write | Cause::Table) {
                 self.votes |= 1 << request.vote.min(64);
             }
             // The snapshot may precede a lock that was taken in advance.
@@ -109,8 +115,11 @@ impl Ledger {
                 continue;
             }
             let lock = describe(request, row.is_copy, held, conditions);
-            if lock.waits && (!self.is_full() || self.rows.contains_key(&row)) {
+            // After SKIP LOCKED, a retry may select other rows.
+            let is_wanted = lock.waits || conditions.policy == WaitPolicy::NoWait;
+            if is_wanted && (!self.is_full() || self.rows.contains_key(&row)) {
                 let record = self.rows.entry(row.clone()).or_default();
+                record.waits = lock.waits && (record.waits || record.wanted == 0);
                 record.wanted = record.wanted.max(lock.mode);
             }
             plan.entry(row).and_modify(|known| merge(known, &lock)).or_insert(lock);
@@ -127,7 +136,7 @@ impl Ledger {
                 table: row.table.clone(),
                 key: row.key.clone(),
                 mode: record.wanted,
-                waits: true,
+                waits: record.waits,
                 must_exist: false,
                 digest: None,
                 predecessors: Predecessors::None,
@@ -137,9 +146,11 @@ impl Ledger {
         self.rows.iter_mut().map(lock).collect()
     }
 
-    /// Whether one of the requests concerns a recorded row.
+    /// Whether one of the requests concerns a recorded row, or a recorded table if none is for a row.
     pub(super) fn has_any(&self, requests: &[Request]) -> bool {
-        let requested = BTreeSet::from_iter(requests.iter().map(|it| (&it.table, &it.key)));
+        let has_rows = requests.iter().any(|it| it.cause != Cause::Table);
+        let relevant = requests.iter().filter(|it| !has_rows || it.cause != Cause::Table);
+        let requested = BTreeSet::from_iter(relevant.map(|it| (&it.table, &it.key)));
         self.rows.keys().any(|row| requested.contains(&(&row.table, &row.key)))
     }
 
@@ -170,8 +181,9 @@ impl Ledger {
 
 /// The lock for a request on a node that holds the row in mode `held`.
 fn describe(request: &Request, is_copy: bool, held: u8, conditions: Conditions) -> RowLock {
-    let Conditions { keeps_snapshot, is_compound, waits } = conditions;
-    let is_reference = request.cause == Cause::Reference;
+    let Conditions { keeps_snapshot, is_compound, policy } = conditions;
+    let (is_reference, is_table) =
+        (request.cause == Cause::Reference, request.cause == Cause::Table);
     // A node can lack its copy, and no node has a row that the transaction has inserted.
     let is_verified = !is_copy && request.digest.is_some() && held < FOR_NO_KEY_UPDATE;
     // This mode allows updates, so the digest can be that of a later version than the statement has read.
@@ -180,7 +192,7 @@ fn describe(request: &Request, is_copy: bool, held: u8, conditions: Conditions) 
         Predecessors::None
     } else if keeps_snapshot && is_verified {
         Predecessors::Writer
-    } else if (is_compound || may_have_changed) && !keeps_snapshot {
+    } else if (is_compound || may_have_changed || is_table) && !keeps_snapshot {
         Predecessors::All
     } else if request.cause == Cause::Write && request.mode == FOR_UPDATE {
         Predecessors::LastLockers
@@ -191,7 +203,7 @@ fn describe(request: &Request, is_copy: bool, held: u8, conditions: Conditions) 
         table: request.table.clone(),
         key: request.key.clone(),
         mode: request.mode,
-        waits: waits || is_reference || request.always_waits,
+        waits: policy == WaitPolicy::Wait || is_reference || is_table || request.always_waits,
         must_exist: is_verified,
         digest: request.digest.filter(|_| is_verified && (!is_reference || is_compound)),
         predecessors,
@@ -264,9 +276,25 @@ mod tests {
     }
 
     #[test]
+    fn a_retry_takes_a_nowait_lock_without_waiting_and_no_skippable_lock() {
+        for (policy, expected) in [
+            (WaitPolicy::Wait, &[true][..]),
+            (WaitPolicy::NoWait, &[false]),
+            (WaitPolicy::SkipLocked, &[]),
+        ] {
+            let (mut ledger, conditions) =
+                (Ledger::default(), Conditions { policy, ..Conditions::default() });
+            lock(&mut ledger, &request(Cause::Lock, 1, false), conditions, 1);
+            let waits = Vec::from_iter(ledger.plan_retry(&nodes()).values().map(|lock| lock.waits));
+            assert_eq!(waits, expected, "{policy:?}");
+        }
+    }
+
+    #[test]
     fn a_lock_in_advance_needs_verification_only_under_a_kept_snapshot() {
         for (keeps_snapshot, expected) in [(false, 0), (true, 1)] {
-            let conditions = Conditions { keeps_snapshot, is_compound: true, waits: true };
+            let conditions =
+                Conditions { keeps_snapshot, is_compound: true, policy: WaitPolicy::Wait };
             let (mut ledger, request) = (Ledger::default(), request(Cause::Write, 3, false));
             lock(&mut ledger, &request, conditions, 1);
             let plan = ledger.plan_retry(&nodes());

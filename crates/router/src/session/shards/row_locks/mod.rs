@@ -236,11 +236,17 @@ impl RowLocks {
         transaction.is_retry
     }
 
-    /// The server connection is lost. An agent ends it if a statement keeps an owner's commit from being applied.
-    pub(crate) fn note_loss(&mut self) {
+    /// A statement has ended before it listed its rows: it has met an outdated copy, or its connection is lost.
+    /// An agent ends the connection if the statement keeps an owner's commit from being applied.
+    pub(crate) fn note_interruption(&mut self) {
         self.transaction.has_failed = true;
         self.transaction.is_incomplete |= self.span.commands > 0;
         self.transaction.first_use.get_or_insert(self.span.first_command);
+    }
+
+    /// The number of directly preceding attempts that have failed.
+    pub(super) fn failures(&self) -> u32 {
+        self.transaction.failures
     }
 
     /// Whether [`Self::note_range`] should be called for the transaction's statements.
