@@ -26,6 +26,7 @@ async fn ddl_on_different_nodes_runs_as_on_one_server() {
     one_of_two_tables_of_one_name_is_created(&cluster).await;
     lock_stays_with_its_node(&cluster).await;
     temporary_objects_do_not_wait_and_others_honor_lock_timeout(&cluster).await;
+    session_with_an_uncertain_commit_scope_survives_a_lock_timeout(&cluster).await;
     waiter_that_blocks_earlier_ddl_is_a_deadlock_victim(&cluster).await;
     drain::check_constraint_fails_on_a_row_in_flight(&cluster).await;
     drain::lagging_node_does_not_hold_up_the_writers_of_another(&cluster).await;
@@ -85,6 +86,21 @@ async fn temporary_objects_do_not_wait_and_others_honor_lock_timeout(cluster: &C
         assert_eq!(outcome(&session, "create table late (id int primary key)").await, "55P03");
     }
     holder.rows("commit").await.unwrap();
+}
+
+/// The routine makes the router wrap the statement in a block, whose end checks the commit scope.
+async fn session_with_an_uncertain_commit_scope_survives_a_lock_timeout(cluster: &Cluster) {
+    let session = routed(cluster, 3).await;
+    let setter = "create function set_scope() returns text
+        return set_config('synapsedb.commit_scope', 'majority', true)";
+    session.rows(setter).await.unwrap();
+    session.rows("set lock_timeout = '1s'").await.unwrap();
+    let holder = open(cluster.node(1), "select synapsedb.lock_schema()").await;
+    assert_eq!(outcome(&session, "create table late as select 1 as one").await, "55P03");
+    holder.rows("commit").await.unwrap();
+    let reset = tokio::time::timeout(NOTICED, session.rows("reset lock_timeout")).await;
+    reset.expect("the session hangs").unwrap();
+    session.rows("drop function set_scope").await.unwrap();
 }
 
 async fn waiter_that_blocks_earlier_ddl_is_a_deadlock_victim(cluster: &Cluster) {

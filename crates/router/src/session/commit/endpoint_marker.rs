@@ -225,7 +225,8 @@ impl Forwarder<'_, '_> {
                 let marks = self.context.marks_endpoint();
                 let marker = marks.then(|| self.provide_marker()).flatten();
                 self.prelude("begin");
-                let is_pipelined = !marks || marker.is_some() && self.pipelines_commit();
+                let is_pipelined = !self.statements.preamble.precedes_query()
+                    && (!marks || marker.is_some() && self.pipelines_commit());
                 self.commit.wrapper.prepared_marker = marker;
                 self.commit.wrapper.start(marks, is_pipelined && !copies_in);
             }
@@ -408,7 +409,6 @@ impl Forwarder<'_, '_> {
     fn pipelines_commit(&self) -> bool {
         let state = self.context.cluster().state.borrow();
         !self.commit.wrapper.has_failed
-            && !self.statements.preamble.precedes_query()
             && state.level >= Level::TERMS
             && lease::needs_majority(
                 &state,

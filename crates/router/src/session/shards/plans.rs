@@ -83,11 +83,15 @@ impl Forwarder<'_, '_> {
         Err(Stop::Plan)
     }
 
-    /// Ends a Query for which the client has received the error of EXPLAIN.
-    pub(super) fn skip_query(&mut self, length: usize) -> Step {
+    /// Ends a Query for which the client has received the error of EXPLAIN. This must precede any other handling of the
+    /// message, because the server ignores the router's own queries too until it receives a Sync.
+    pub(crate) fn skip_failed_query(&mut self, tag: u8, length: usize) -> Option<Step> {
+        if tag != b'Q' || !self.shards.awaits_plan() || !self.server.expected.is_skipping() {
+            return None;
+        }
         put_message(self.splice.output_at(self.at), b'S', &[]);
         self.commit.requests.query();
         self.statements.query_sent(self.client, self.commit, self.server);
-        self.drop_message(length)
+        Some(self.drop_message(length))
     }
 }

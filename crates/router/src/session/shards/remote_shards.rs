@@ -78,7 +78,7 @@ impl Forwarder<'_, '_> {
         if self.shards.awaits_plan() {
             self.commit.scope.message_done();
             if self.server.expected.is_skipping() {
-                return (tag == b'Q').then(|| self.skip_query(length));
+                return None;
             }
         }
         self.shards.transaction.remote.follow(self.server);

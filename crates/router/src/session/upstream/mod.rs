@@ -200,7 +200,8 @@ impl<'a> Forwarder<'a, '_> {
 
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
         if let Some(step) = self
-            .find_effects(tag, length)
+            .skip_failed_query(tag, length)
+            .or_else(|| self.find_effects(tag, length))
             .or_else(|| self.place_message(tag, length))
             .or_else(|| self.follow_batch_snapshot(tag))
             .or_else(|| self.follow_batch_slots(tag))
