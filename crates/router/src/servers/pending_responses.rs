@@ -272,6 +272,11 @@ impl PendingResponses {
         is_skipped || !self.marking && self.due.iter().all(|due| *due == PendingResponse::CopyEnd)
     }
 
+    /// Whether the server may be running a request of the client or a hidden statement.
+    pub(crate) fn is_running(&self) -> bool {
+        self.cycles > 0 || !self.is_drained()
+    }
+
     /// Whether the server waits for the client's data.
     pub(crate) fn is_copying(&self) -> bool {
         self.copying

@@ -106,7 +106,8 @@ impl ResponseForwarder<'_> {
                 if is_dropped {
                     splice.drop(at, at + here);
                 } else if tag == backend::ERROR_RESPONSE {
-                    self.commit.wrapper.fail();
+                    // It is too long to be translated, but the server's state changes as after any error.
+                    self.error(server, &[]);
                 }
                 at += here;
                 server.passing = whole - here;

@@ -4,6 +4,7 @@ mod backups;
 mod borrowing;
 mod costs;
 mod errors;
+mod failed_plans;
 mod faults;
 mod isolation;
 mod migrations;

@@ -169,7 +169,7 @@ impl Session {
         let worker = &self.context.worker;
         if !worker.routes.has_failed(server.node()) {
             cancel_if_busy(server, &worker.servers).await;
-        } else if server.expected.cycles() > 0 {
+        } else if server.expected.is_running() {
             let (cancel, servers) = (Rc::clone(&server.cancel), Rc::clone(&worker.servers));
             worker.servers.events.spawn(async move { _ = cancel.send(&servers).await });
         }
@@ -303,7 +303,7 @@ impl Session {
 
 /// Cancels the running statement, if any.
 async fn cancel_if_busy(server: &Connection, servers: &Servers) {
-    if server.expected.cycles() > 0 {
+    if server.expected.is_running() {
         let _ = server.cancel.send(servers).await;
     }
 }

@@ -92,6 +92,7 @@ impl Session {
                     self.client.responder.abort();
                 }
                 self.moves.responded(true);
+                self.shards.end_transaction(&self.context);
                 self.client.refuse(failure);
                 Ok(None)
             }
@@ -173,6 +174,9 @@ impl Session {
             true => Some(checkout),
             false => self.save_and_release(checkout).await,
         };
+        // The next message must not inherit the placement, the plans or the snapshots of this one.
+        self.shards.end_transaction(&self.context);
+        self.commit.scope.message_done();
         self.client.refuse(canceled());
         let Some(checkout) = kept else { return Ok(None) };
         if let Err(ended) = std::future::poll_fn(|cx| self.poll_request(cx)).await {

@@ -92,6 +92,8 @@ impl Forwarder<'_, '_> {
         put_message(self.splice.output_at(self.at), b'S', &[]);
         self.commit.requests.query();
         self.statements.query_sent(self.client, self.commit, self.server);
+        // Otherwise the ReadyForQuery would be attributed to a later Sync of the client.
+        self.client.pacing.pause_after_request();
         Some(self.drop_message(length))
     }
 }

@@ -4,12 +4,11 @@ use std::process::{Command, Output};
 
 use bytes::Bytes;
 use futures_util::SinkExt as _;
+use synapsedb_dev::Cluster;
 use synapsedb_dev::client::{Server, Session};
 use synapsedb_dev::postgres::programs;
-use synapsedb_dev::{Cluster, eventually};
 
-use super::{assert_stored, compare, distribute, entries};
-use crate::NOTICED;
+use super::{assert_stored, compare, distribute, entries, failed_plans};
 use crate::sharding::{Sharded, assert_refused, attempt, retry};
 
 const TABLES: &str = include_str!("shop.sql");
@@ -33,7 +32,7 @@ async fn statements_give_the_results_of_one_server_or_are_refused() {
     refusals(&session).await;
     concurrent_definitions(&session, &earlier).await;
     a_blocked_read_times_out(&sharded).await;
-    a_plan_fails_after_concurrent_ddl(&sharded).await;
+    failed_plans::check(&sharded).await;
     assert_refused(&earlier, "execute counting", "indirectly").await;
     let file = cluster.data().join("001_backfill.sql");
     std::fs::write(&file, "update account set v = 0;").unwrap();
@@ -235,25 +234,6 @@ async fn a_blocked_read_times_out(sharded: &Sharded) {
     }
     let read = ["begin", "set local statement_timeout = '1s'", "table entry"];
     assert_eq!(attempt(&sharded.session().await, &read).await.unwrap_err().0, "57014");
-}
-
-/// The DDL makes the router's catalog stale while the server is resolving the statement.
-async fn a_plan_fails_after_concurrent_ddl(sharded: &Sharded) {
-    let (session, definer) = (sharded.session().await, sharded.session().await);
-    let primary = sharded.cluster.node(sharded.nodes[0]);
-    let locker = primary.session().await;
-    retry(&session, "select count(*) from account, kind").await;
-    retry(&locker, "begin; lock kind").await;
-    let define = async {
-        let waiting = "select count(*) from pg_stat_activity
-            where wait_event = 'relation' and query ilike 'explain%distinct missing%'";
-        eventually("the plan waits", NOTICED, async || primary.shows(waiting, &["1"]).await).await;
-        retry(&definer, "create function concurrent() returns int return 1").await;
-        retry(&locker, "rollback").await;
-    };
-    let read = attempt(&session, &["select distinct missing from account, kind"]);
-    assert_eq!(tokio::join!(read, define).0.unwrap_err().0, "42703");
-    assert_eq!(retry(&session, "select concurrent()").await, ["1"]);
 }
 
 async fn refusals(session: &Session) {
