@@ -106,7 +106,6 @@ impl ResponseForwarder<'_> {
                 if is_dropped {
                     splice.drop(at, at + here);
                 } else if tag == backend::ERROR_RESPONSE {
-                    // It is too long to be translated, but the server's state changes as after any error.
                     self.error(server, &[]);
                 }
                 at += here;
@@ -210,6 +209,7 @@ impl ResponseForwarder<'_> {
         }
     }
 
+    /// `body` is empty for an error that is too long to be examined, which changes the server's state like any other.
     fn error(&mut self, server: &mut Connection, body: &[u8]) -> Action {
         let of_shards = self.shards.note_error(server, body);
         if let Some(action) = self.commit.warnings.take_error(body) {

@@ -1,4 +1,4 @@
-//! A session survives the failure of the hidden EXPLAIN that precedes its statement. The tables are those of `shop.sql`.
+//! A session survives the failure of the hidden EXPLAIN that precedes its statement. The tables are in `shop.sql`.
 
 use synapsedb_dev::{Node, eventually};
 
