@@ -346,7 +346,16 @@ fn release_binary() -> Result<Binary> {
 
 fn cargo(arguments: &[&str]) -> Result<()> {
     let program = std::env::var_os("CARGO").map_or_else(|| PathBuf::from("cargo"), Into::into);
-    let status = Command::new(program)
+    let mut command = Command::new(program);
+    // `cargo run` sets these for this program. The build script of ring tracks them, so inheriting them would rebuild
+    // most crates after every direct use of Cargo.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    let status = command
         .args(arguments)
         .current_dir(synapsedb_dev::binary::root())
         .status()
