@@ -465,6 +465,9 @@ async fn without_markers_an_interrupted_commit_has_an_unknown_outcome() {
     cluster.node(1).sql("create table told (id bigint primary key)").await;
     let ways = [Way::Block, Way::Block, Way::Block, Way::Single, Way::Single, Way::Single];
     let load = Load::start(&cluster.write_endpoint(), "told", &ways);
+    // The router also counts an interrupted Parse, which the writers do not record.
+    let writers = format!("select count(distinct id / {KEYS_OF_ONE}) from told");
+    cluster.all_show(&writers, &["6"]).await;
     let interrupted = async || outcomes(&cluster, "unknown").await > 0.0;
     // Sooner or later, one of the writers is interrupted during its commit.
     for _ in 0..100 {
