@@ -6,7 +6,7 @@ use synapsedb_dev::client::Server;
 use synapsedb_dev::{Node, eventually};
 
 use crate::router_transparency::script::{bind, execute, parse, q, raw, sync, x};
-use crate::router_transparency::wire::{Wire, needs_sync_before_query};
+use crate::router_transparency::wire::Wire;
 use crate::{NOTICED, binary};
 
 const CLASS: &str = "select synapsedb.session_durability()";
@@ -146,7 +146,7 @@ async fn cancel_without_warnings(node: &Node, endpoint: &Server) {
     let (insert, reopens) = ("insert into t values (1)", "insert into t values (1); commit; begin");
     let extended = |sql, end| x([parse("", sql), bind("", &[]), execute("", 0), end]);
     let in_class = |set| q(&format!("begin; {set}; {insert}; commit"));
-    let mut cases = vec![
+    let cases = [
         (BOTH, q(insert), "08007", "Z I"),
         (BOTH, q(reopens), "08007", "Z T"),
         (BOTH, q("insert into t values (1); commit; reset all"), "08007", "Z I"),
@@ -155,10 +155,8 @@ async fn cancel_without_warnings(node: &Node, endpoint: &Server) {
         (QUIET, in_class("select synapsedb.set_durability('quorum', true)"), "08007", "Z I"),
         ("", q("call quiet()"), "08007", "Z I"),
         ("", extended("call quiet()", sync()), "08007", "Z I"),
+        (BOTH, extended(insert, raw(b'Q', b"select 1\0")), "08007", "Z I"),
     ];
-    if !needs_sync_before_query() {
-        cases.push((BOTH, extended(insert, raw(b'Q', b"select 1\0")), "08007", "Z I"));
-    }
     for (case, (before, request, sqlstate, ready)) in cases.into_iter().enumerate() {
         let (mut wire, _) = Wire::login(endpoint, &[]).await;
         wire.query(before).await;
@@ -208,6 +206,55 @@ async fn a_canceled_wait_is_an_error_if_code_suppresses_warnings_by_a_computed_n
             never = cancel_every_wait(node) => match never {},
         };
         assert_eq!(response, ["C CALL", "Z I"], "a procedure that only reads has waited");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_wait_is_an_error_if_a_deferred_trigger_or_unknown_code_suppresses_warnings() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    cluster.start().await;
+    let schema = "create table t (v int check (v > 0)); create table plain (v int);
+        create function quiet() returns trigger language plpgsql as $$ begin
+            set local client_min_messages = error; return null; end $$;
+        create constraint trigger quiet after insert on t initially deferred for each row execute function quiet();
+        create table command (text) as values ('set_config(''client_min_messages'', ''error'', true)');
+        create function hidden() returns int language plpgsql as $$ begin
+            execute 'select ' || (table command); return 1; end $$";
+    cluster.write_endpoint().sql(schema).await;
+    lose_the_quorum(node).await;
+    let (insert, hidden) = ("insert into t values (1)", "insert into plain select hidden()");
+    let extended = |sql, end| x([parse("", sql), bind("", &[]), execute("", 0), end]);
+    let begun = format!("begin; {insert}");
+    let cases = [
+        ("", q(insert), "Z I"),
+        ("", extended(insert, sync()), "Z I"),
+        (&begun, q("commit"), "Z I"),
+        (&begun, extended("commit", sync()), "Z I"),
+        (&begun, q("commit and chain"), "Z T"),
+        ("", q(&format!("begin; {hidden}; commit; begin")), "Z T"),
+        ("", extended(hidden, raw(b'Q', b"select 1\0")), "Z I"),
+    ];
+    for (case, (before, request, ready)) in cases.into_iter().enumerate() {
+        let settings = [("synchronous_commit", "on")];
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
+        wire.query(before).await;
+        let response = tokio::select! {
+            response = request.on(&mut wire) => response,
+            never = cancel_every_wait(node) => match never {},
+        };
+        let errors = Vec::from_iter(response.iter().filter(|line| line.starts_with(['E', 'N'])));
+        assert!(matches!(errors[..], [only] if only.contains("08007")), "{case}: {response:?}");
+        assert_eq!(response.last().unwrap(), ready, "{case}");
+    }
+    let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+    assert_eq!(wire.query(insert).await, ["C INSERT 0 1", "Z I"]);
+    assert_eq!(wire.value("select count(*) from t").await, "6");
+    // What commits no write does not wait for the quorum.
+    wire.value("set synchronous_commit = on").await;
+    for (sql, expected) in [("select hidden()", "D 1"), ("insert into t values (0)", "C=23514")] {
+        let response = tokio::time::timeout(NOTICED, wire.query(sql)).await.expect(sql);
+        assert!(response.concat().contains(expected), "{response:?}");
     }
 }
 

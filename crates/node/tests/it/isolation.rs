@@ -5,12 +5,13 @@ use synapsedb_dev::shared::Exclusive;
 use synapsedb_dev::{Cluster, Shared, eventually};
 
 use crate::routed::{Way, database};
-use crate::router_transparency::script::{bind, execute, parse, q, run, sync, x};
-use crate::router_transparency::wire::{Wire, cancel};
+use crate::router_transparency::script::{bind, execute, parse, q, raw, run, sync, x};
+use crate::router_transparency::wire::{Wire, cancel, needs_sync_before_query};
 use crate::{NOTICED, binary};
 
 const TENANT: &str = "select coalesce(current_setting('app.tenant', true), '')";
-const PID: &str = "select pg_backend_pid()";
+/// Unlike a plain call, this does not reserve the connection for the client.
+const PID: &str = "select pid from pg_stat_activity where pid = pg_backend_pid()";
 /// A part of the statement that resets a connection.
 const RESET: &str = "set session authorization default";
 
@@ -192,6 +193,59 @@ async fn state_that_cannot_be_restored_pins_the_session() {
         client.value(sql).await;
         assert_ne!(other.value(PID).await, client.value(PID).await, "{sql}");
         assert_eq!([other.value(probe).await, client.value(probe).await], ["f", "t"], "{sql}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_id_that_a_client_has_read_never_identifies_another_client() {
+    let pool = Pool::new("process_ids", "select").await;
+    let (mut first, mut second) = (pool.client().await, pool.client().await);
+    assert_eq!(first.value(PID).await, second.value(PID).await);
+    let sql = "SELECT pg_catalog.PG_BACKEND_PID() AS pid";
+    for step in [q(sql), x([parse("", sql), bind("", &[]), execute("", 0), sync()])] {
+        let response = step.on(&mut first).await;
+        let pid = response.iter().find_map(|line| line.strip_prefix("D ")).unwrap();
+        assert_eq!(first.value(PID).await, pid);
+        second.value("begin; select 1").await;
+        pool.admin.sql(&format!("select pg_terminate_backend({pid}, 30000)")).await;
+        assert_eq!(second.query("commit").await, ["C COMMIT", "Z I"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_commits_the_statements_that_precede_it_without_a_sync() {
+    let pool = Pool::new("missing_sync", "create table t (v int); grant all on t to public").await;
+    let (mut client, mut other) = (pool.client().await, pool.client().await);
+    let request = |query: &str| {
+        let query = raw(b'Q', format!("{query}\0").as_bytes());
+        x([parse("", "insert into t values (1)"), bind("", &[]), execute("", 0), query])
+    };
+    for (query, last, count) in [
+        ("select 7", "C SELECT 1", "1"),
+        ("insert into t values (2), (3)", "C INSERT 0 2", "4"),
+        ("select 1 / 0", "C=22012", "4"),
+        ("select missing", "P=8", "4"),
+        ("select 1 1", "P=10", "4"),
+    ] {
+        let response = request(query).on(&mut client).await;
+        let [.., answer, ready] = &response[..] else { panic!("{response:?}") };
+        assert!(answer.contains(last) && ready == "Z I", "{query}: {response:?}");
+        assert!(!response.concat().contains("DISCARD"), "{response:?}");
+        assert_eq!(x([sync()]).on(&mut client).await, ["Z I"]);
+        assert_eq!(other.value("select count(*) from t").await, count, "{query}");
+    }
+    let begin = raw(b'Q', b"begin isolation level serializable\0");
+    let setup = x([parse("", "set lock_timeout = 5000"), bind("", &[]), execute("", 0), begin]);
+    assert_eq!(setup.on(&mut client).await, ["1", "2", "C SET", "C BEGIN", "Z T"]);
+    client.value("rollback").await;
+    x([sync()]).on(&mut client).await;
+    for query in [String::new(), format!("select 1 -- {}", "x".repeat(2 << 20))] {
+        let before = other.value("select count(*) from t").await;
+        let response = request(&query).on(&mut client).await;
+        let is_refused = response.concat().contains("C=0A000");
+        assert_eq!(is_refused, needs_sync_before_query(), "{response:?}");
+        assert_eq!(x([sync()]).on(&mut client).await, ["Z I"]);
+        assert_eq!(other.value("select count(*) from t").await == before, is_refused);
     }
 }
 

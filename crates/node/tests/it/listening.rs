@@ -5,6 +5,7 @@ use synapsedb_dev::client::Server;
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::routed::{Way, database, routed};
+use crate::router_transparency::script::{bind, execute, parse, raw, sync, until, x};
 use crate::router_transparency::wire::Wire;
 use crate::{NOTICED, binary, cluster, shared};
 
@@ -276,4 +277,48 @@ async fn a_listener_stays_on_a_node_that_lags() {
     }
     gate.batch_execute("commit").await.unwrap();
     cluster.all_show("select count(*) from gate", &["2"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_notification_from_a_trigger_precedes_the_end_of_the_response() {
+    let cluster = routed().await;
+    let server = database(&cluster, "own_notification", Way::Write).await;
+    let schema = "create table t (v int);
+        create function announce() returns trigger language plpgsql as $$ begin
+            perform pg_notify('news', new.v::text); return null; end $$;
+        create trigger announce after insert on t for each row execute function announce()";
+    server.sql(schema).await;
+    let mut client = listening(&server, "news").await;
+    let own = client.query("notify news, '1'").await;
+    let own = own.iter().find(|line| line.starts_with("A ")).unwrap();
+    let insert = "insert into t values (1)";
+    assert!(client.query(insert).await.contains(own));
+    let extended = x([parse("", insert), bind("", &[]), execute("", 0), sync()]);
+    assert!(extended.on(&mut client).await.contains(own));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unlisten_takes_effect_in_a_function_and_late_in_a_request() {
+    let cluster = routed().await;
+    let server = database(&cluster, "late_unlisten", Way::Write).await;
+    server
+        .sql("create function leave() returns void language plpgsql as 'begin unlisten a; end'")
+        .await;
+    let channels = "select string_agg(name, ' ' order by name) from pg_listening_channels() name";
+    let mut client = listening(&server, "a").await;
+    client.value("listen b; listen c; listen d").await;
+    client.value("select leave()").await;
+    assert_eq!(client.value(channels).await, "b c d");
+    let run = |sql, end| [parse("", sql), bind("", &[]), execute("", 0), end];
+    until(b'C', run("select 1", raw(b'H', b""))).on(&mut client).await;
+    x(run("unlisten b", sync())).on(&mut client).await;
+    assert_eq!(client.value(channels).await, "c d");
+    let pipeline =
+        [run("select 1", sync()), run("select 2", raw(b'H', b"")), run("unlisten c", sync())];
+    x(pipeline.into_iter().flatten()).on(&mut client).await;
+    assert_eq!(client.value(channels).await, "d");
+    // The first request pins the session while the second waits for the channels.
+    let pipeline = [run("select pg_try_advisory_lock(42)", sync()), run("unlisten d", sync())];
+    x(pipeline.into_iter().flatten()).on(&mut client).await;
+    assert_eq!(client.value("select count(*) from pg_listening_channels()").await, "0");
 }

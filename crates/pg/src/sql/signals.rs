@@ -1,16 +1,18 @@
-//! Finds the process IDs that a query string passes to `pg_terminate_backend` and `pg_cancel_backend`.
+//! Finds the process IDs that a query string passes to `pg_terminate_backend` and `pg_cancel_backend`, and
+//! the queries that obtain such an ID.
 
 use std::ops::Range;
 
+use super::commits;
 use super::lexer::{Kind, Lexer, is_any};
+use super::tokens::Tokens;
 
 const SUFFIX: &[u8] = b"_backend";
 
 /// The positions of the first arguments, in order, up to the first statement that may store a query.
 pub fn process_ids(text: &[u8]) -> Vec<Range<usize>> {
     let (mut tokens, mut found) = (Lexer::new(text), Vec::new());
-    if !text.windows(SUFFIX.len()).any(|part| part[0] == b'_' && part.eq_ignore_ascii_case(SUFFIX))
-    {
+    if !has_suffix(text) {
         return found;
     }
     while let Some(token) = tokens.next() {
@@ -22,6 +24,30 @@ pub fn process_ids(text: &[u8]) -> Vec<Range<usize>> {
         }
     }
     found
+}
+
+/// Whether a statement that returns rows calls `pg_backend_pid` other than as the operand of a comparison.
+pub fn returns_process_id(text: &[u8]) -> bool {
+    has_suffix(text) && commits::texts(text).any(|statement| has_process_id(&Tokens::of(statement)))
+}
+
+fn has_process_id(tokens: &Tokens<'_>) -> bool {
+    let is_call = |at: usize| {
+        let before = at.saturating_sub(if tokens.is(at - 1, &["."]) { 3 } else { 1 });
+        let follows_comparison = tokens.is(before, &["="])
+            || tokens.is(before, &[">"]) && tokens.is(before.saturating_sub(1), &["<"]);
+        tokens.is(at, &["pg_backend_pid"])
+            && !follows_comparison
+            && !tokens.is(at + 3, &["=", "<", "!"])
+    };
+    let mut positions = 1..tokens.len();
+    (tokens.is(0, &["select", "values", "with"])
+        || positions.clone().any(|at| tokens.is(at, &["returning"])))
+        && positions.any(is_call)
+}
+
+fn has_suffix(text: &[u8]) -> bool {
+    text.windows(SUFFIX.len()).any(|part| part[0] == b'_' && part.eq_ignore_ascii_case(SUFFIX))
 }
 
 /// Consumes the first argument of a call. Returns its position, unless it is missing or named.
@@ -52,5 +78,25 @@ mod tests {
             pg_cancel_backend(); grant execute on function pg_cancel_backend(int) to r";
         let found: Vec<_> = process_ids(text.as_bytes()).into_iter().map(|at| &text[at]).collect();
         assert_eq!(found, ["a.pid", "unnest(array[1, $1])"]);
+    }
+
+    #[test]
+    fn only_a_result_reveals_the_process_id() {
+        for (text, reads) in [
+            ("select pg_backend_pid()", true),
+            ("select 1, pg_catalog.PG_BACKEND_PID ()::text as pid", true),
+            ("begin; select pg_backend_pid(), txid_current()", true),
+            ("select register(pid => pg_backend_pid())", true),
+            ("insert into workers values (pg_backend_pid()) returning pid", true),
+            ("insert into audit values (pg_backend_pid())", false),
+            ("select 'pg_backend_pid()'", false),
+            ("select from pg_locks where pid = pg_catalog.pg_backend_pid()", false),
+            (
+                "select from pg_locks where pid <> pg_backend_pid() or pg_backend_pid() != pid",
+                false,
+            ),
+        ] {
+            assert_eq!(returns_process_id(text.as_bytes()), reads, "{text}");
+        }
     }
 }

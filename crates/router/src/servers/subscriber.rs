@@ -25,7 +25,7 @@ pub(crate) struct Subscriber {
     /// Their total size.
     bytes: Cell<usize>,
     bytes_max: usize,
-    /// The current transaction has referred to channels without having them on its connection.
+    /// The channels could not be moved to the connection of the current transaction.
     pub(crate) passed: Cell<bool>,
     /// Why the session must end.
     deaf: RefCell<Option<(EndedBy, Failure)>>,

@@ -232,7 +232,7 @@ impl ResponseForwarder<'_> {
         let replacement = unknown_gid::error_for(body, &self.context.cluster().state.borrow());
         replacement
             .or(of_shards)
-            .or_else(|| self.statements.preamble.with_client_position(body))
+            .or_else(|| self.statements.preamble.with_client_position(server, body))
             .map_or(Action::Pass, Action::Replace)
     }
 
@@ -282,7 +282,7 @@ impl ResponseForwarder<'_> {
                 self.commit.awaits_confirmation(self.context, server, body)
             }
             (backend::READY_FOR_QUERY, &[status]) if self.commit.confirmation.is_due => {
-                self.ends_request(server)
+                self.ends_request(server, status)
                     && !self.can_commit(server, status)
                     && self.commit.confirms_elsewhere(self.context, server)
             }
@@ -291,10 +291,11 @@ impl ResponseForwarder<'_> {
     }
 
     /// Whether the current ReadyForQuery ends a client's request whose commits the router does not control.
-    fn ends_request(&self, server: &Connection) -> bool {
+    fn ends_request(&self, server: &Connection, status: u8) -> bool {
+        let ends_wrapper = status == b'I' && self.commit.confirmation.is_due;
         !server.expected.is_hidden()
             && !server.expected.is_prelude()
-            && !self.commit.wrapper.is_active()
+            && (ends_wrapper || !self.commit.wrapper.is_active())
             && !self.commit.scope.has_responded()
             && !self.client.pacing.must_rerun()
     }
@@ -310,7 +311,7 @@ impl ResponseForwarder<'_> {
     fn ready(&mut self, server: &mut Connection, status: u8) -> Action {
         let is_hidden = server.expected.is_hidden();
         if self.can_commit(server, status)
-            && self.ends_request(server)
+            && self.ends_request(server, status)
             && self.commit.confirms_request(server)
         {
             server.status = status;
@@ -329,8 +330,9 @@ impl ResponseForwarder<'_> {
         if !clients || resubmits {
             return Action::Drop;
         }
-        self.commit.confirmation.is_due &=
-            !server.expected.is_settled() || self.client.inbox.is_batch_open();
+        if server.expected.is_settled() && !self.client.inbox.is_batch_open() {
+            self.commit.confirmation.responded(status);
+        }
         self.commit.warnings.responded();
         if self.client.pacing.must_rerun() {
             self.statements.forget_parsed();
@@ -400,6 +402,7 @@ impl ResponseForwarder<'_> {
             }
             backend::DATA_ROW => {
                 self.commit.warnings.note_marker(body);
+                self.commit.confirmation.note_write();
                 true
             }
             backend::BIND_COMPLETE | backend::ROW_DESCRIPTION => true,
@@ -423,6 +426,9 @@ impl ResponseForwarder<'_> {
             server.residue = None;
         }
         self.commit.warnings.statement_ended();
+        if server.is_bracketed && body == b"COMMIT\0" {
+            self.commit.confirmation.note_bracketed_commit();
+        }
         match body {
             b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => self.all_dropped(server),
             b"DEALLOCATE\0" => self.statements.named.deallocated(),

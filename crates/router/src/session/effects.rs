@@ -106,6 +106,11 @@ impl SessionEffects {
         self.rejected_at.is_some() || self.exist(any)
     }
 
+    /// Whether a trigger on the current node can have one of these effects during a commit.
+    pub(super) fn are_deferred(&self, any: &[Effect]) -> bool {
+        self.catalog.snapshot().catalog.deferred().is_some_and(|effects| effects.has(any))
+    }
+
     /// The combined effects of the stored code on a node.
     pub(super) fn total_on(&self, node: NodeId) -> Effects {
         self.database.on(node).snapshot().catalog.total().clone()

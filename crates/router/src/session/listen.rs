@@ -9,15 +9,12 @@ use std::rc::Rc;
 
 use anyhow::{Context as _, Result, bail};
 use synapsedb_core::ids::NodeId;
-use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 use tokio::time::timeout;
 
 use super::client::ClientStream;
-use super::client::input_buffer::InputBuffer;
 use super::context::SessionContext;
 use super::downstream::Action;
-use super::statements::SessionStatements;
 use crate::metrics::EndedBy;
 use crate::servers::account::add;
 use crate::servers::channels::{self, split_at};
@@ -25,7 +22,7 @@ use crate::servers::connection::{Connection, QueryError};
 use crate::servers::session_entry::Termination;
 use crate::servers::shared_listener::{SharedListener, SubscribeError};
 use crate::servers::subscriber::{self, Subscriber};
-use crate::wire::messages::{self, HEADER_BYTES, header, second_text};
+use crate::wire::messages;
 
 /// The pin reason that lasts only for the current transaction.
 pub(super) const BORROWED: &str = "LISTEN, for the current transaction";
@@ -50,11 +47,6 @@ enum ChannelOwner {
     Shared,
     /// The server connection, which is pinned for this reason.
     Kept(&'static str),
-}
-
-/// Whether a transaction with these traits must run on a connection that has its client's channels.
-fn needs_channels(flags: Flags) -> bool {
-    flags.has(Flags::BEGIN.with(Flags::CHANNELS))
 }
 
 /// Transfers a client's channels between its server connection and a shared listener.
@@ -309,75 +301,6 @@ pub(super) fn forward_notifications(
             }
         }
     }
-}
-
-/// Whether the current request needs the client's channels on its new connection.
-pub(super) fn must_take_channels(
-    context: &SessionContext,
-    statements: &SessionStatements,
-    inbox: &InputBuffer,
-) -> bool {
-    let Some(subscriber) = context.entry.subscriber.get() else { return false };
-    subscriber.passed.set(false);
-    if !subscriber.is_shared() || context.keeps_server() {
-        return false;
-    }
-    let mut rest = &inbox[..];
-    while let Ok(Some((tag, length))) = header(rest) {
-        let whole = HEADER_BYTES + length;
-        let body = rest.get(HEADER_BYTES..whole);
-        if message_needs_channels(context, statements, tag, length, body) {
-            return true;
-        }
-        rest = rest.get(whole..).unwrap_or_default();
-    }
-    false
-}
-
-/// Whether a possibly incomplete message needs the client's channels.
-fn message_needs_channels(
-    context: &SessionContext,
-    statements: &SessionStatements,
-    tag: u8,
-    length: usize,
-    body: Option<&[u8]>,
-) -> bool {
-    if matches!(tag, b'Q' | b'P') && length > context.worker.query_bytes_max() {
-        return true;
-    }
-    let Some(body) = body else { return false };
-    match tag {
-        b'Q' => needs_channels(context.worker.traits(body.strip_suffix(b"\0").unwrap_or(body))),
-        b'P' => second_text(body).is_some_and(|text| needs_channels(context.worker.traits(text))),
-        b'B' => second_text(body).is_some_and(|name| match statements.named.get(name) {
-            Some(statement) => needs_channels(statement.traits),
-            None => name.is_empty() && needs_channels(statements.unnamed.traits()),
-        }),
-        _ => false,
-    }
-}
-
-/// Whether a message must wait for a new transaction on a connection that has the client's channels.
-pub(super) fn must_wait(
-    context: &SessionContext,
-    client: &ClientStream,
-    statements: &SessionStatements,
-    subscriber: &Subscriber,
-    server: &Connection,
-    (tag, length): (u8, usize),
-    body: Option<&[u8]>,
-) -> bool {
-    if !subscriber.is_shared()
-        || subscriber.passed.get()
-        || !message_needs_channels(context, statements, tag, length, body)
-    {
-        return false;
-    }
-    let is_between = client.is_between_requests(server) && !server.expected.is_copying();
-    // Otherwise the client is in the middle of a request that must not be held up.
-    let waits = is_between && server.expected.cycles() > 0;
-    subscriber.passed.set(!waits);
-    waits
 }
 
 fn subscription(context: &SessionContext) -> Option<Subscription> {

@@ -289,8 +289,10 @@ async fn server_port(client: &Client) -> u16 {
     port.unwrap().parse().unwrap()
 }
 
+/// Unlike a plain call, the query does not reserve the connection for the client.
 async fn backend_pid(client: &Client) -> i32 {
-    client.query_one("select pg_backend_pid()", &[]).await.unwrap().get(0)
+    let sql = "select pid from pg_stat_activity where pid = pg_backend_pid()";
+    client.query_one(sql, &[]).await.unwrap().get(0)
 }
 
 fn code(error: &tokio_postgres::Error) -> Option<&SqlState> {

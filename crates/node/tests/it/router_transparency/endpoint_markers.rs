@@ -281,3 +281,18 @@ async fn the_bracket_of_an_ended_session_expires_after_a_restart() {
     node.agent_server().sql(end).await;
     recorded_as_open(false).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deferred_trigger_sees_the_statement_of_the_client() {
+    let cluster = crate::shared().await;
+    let schema = "create table audited (id int primary key); create table audit (query text);
+        create function audit() returns trigger language plpgsql as $$ begin
+            insert into audit values (current_query()); return null; end $$;
+        create constraint trigger audit after insert on audited initially deferred
+            for each row execute function audit()";
+    cluster.write_endpoint().sql(schema).await;
+    let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
+    let insert = "insert into audited values (1)";
+    assert_eq!(wire.query(insert).await, ["C INSERT 0 1", "Z I"]);
+    cluster.all_show("select query from audit", &[insert]).await;
+}

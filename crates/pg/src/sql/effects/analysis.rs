@@ -19,6 +19,8 @@ use crate::sql::{guarded, parse};
 pub(super) const EVENT_TRIGGERS: &str = "event triggers";
 /// Likewise for all triggers on TRUNCATE, which CASCADE can reach.
 pub(super) const TRUNCATE_TRIGGERS: &str = "truncate triggers";
+/// Likewise for all triggers that can fire during a commit.
+pub(super) const DEFERRED_TRIGGERS: &str = "deferred triggers";
 const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
 /// How deeply DO blocks and command strings may nest.
 const DEPTH_MAX: u32 = 4;
@@ -321,9 +323,9 @@ impl Analysis {
             "TransactionStmt" => self.effects.insert_if(self.depth > 0, E::Commits),
             "ListenStmt" | "PrepareStmt" => self.effects.insert(&[E::Holds]),
             "LoadStmt" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),
-            "UnlistenStmt" | "DeallocateStmt" | "DiscardStmt" => {
-                self.effects.insert(&[E::Releases])
-            }
+            "NotifyStmt" => self.effects.insert(&[E::Writes, E::UsesChannels]),
+            "UnlistenStmt" => self.effects.insert(&[E::Releases, E::UsesChannels]),
+            "DeallocateStmt" | "DiscardStmt" => self.effects.insert(&[E::Releases]),
             "DropStmt" => self.effects.insert(&[E::Writes, E::Releases]),
             "ExecuteStmt" => self.effects.insert_if(self.depth > 0, E::Unknown),
             "AlterTableStmt" => self.effects.insert(&[E::Writes, E::Draws]),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-use super::analysis::{Access, Analysis, EVENT_TRIGGERS};
+use super::analysis::{Access, Analysis, DEFERRED_TRIGGERS, EVENT_TRIGGERS};
 use super::set::{Effect, Effects, Item};
 use super::template::COMPUTED;
 use crate::sql::keyword;
@@ -116,6 +116,11 @@ impl Catalog {
     /// The combined effects of all stored code.
     pub fn total(&self) -> &Effects {
         &self.total
+    }
+
+    /// The combined effects of the triggers that can fire during a commit, if there are any.
+    pub fn deferred(&self) -> Option<&Effects> {
+        self.get(Access::Write, DEFERRED_TRIGGERS)
     }
 
     /// The functions and views, classified for read/write splitting.

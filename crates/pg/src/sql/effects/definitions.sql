@@ -84,6 +84,8 @@ union all select 'write', 'event triggers', format('%I()', proname)
     from pg_event_trigger join routine p on p.oid = evtfoid where evtenabled <> 'D'
 union all select 'write', 'truncate triggers', format('%I()', proname)
     from pg_trigger join routine p on p.oid = tgfoid where tgtype & 32 <> 0
+union all select 'write', 'deferred triggers', format('%I()', proname)
+    from pg_trigger join routine p on p.oid = tgfoid where tgdeferrable
 -- Casts, and the operators behind IN, LIKE and similar syntax, can run in any statement.
 union all select 'read', '', format('%I()', proname) from pg_cast join routine p on p.oid = castfunc
 union all select 'read', case when oprname ~ '^([<>]?=|<>?|>|!?~~?[*]?)$' then '' else oprname end,

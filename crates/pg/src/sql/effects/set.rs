@@ -71,6 +71,10 @@ pub enum Effect {
     SetsAnySequence,
     /// Calls `currval` or `lastval`.
     ReadsSequence,
+    /// Sends notifications, or lists or removes the session's channels.
+    UsesChannels,
+    /// Calls `current_query`.
+    ReadsQuery,
 }
 
 /// An effect on a specific object.
@@ -95,7 +99,7 @@ pub enum Item {
 /// Everything that some SQL may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
-    bits: u32,
+    bits: u64,
     /// Sorted.
     items: Vec<Item>,
 }
@@ -185,6 +189,8 @@ impl Effects {
             E::DrawsAny,
             E::SetsAnySequence,
             E::ReadsSequence,
+            E::UsesChannels,
+            E::ReadsQuery,
         ]);
         self.bits & !stateless == 0
             && self.items.iter().all(|item| match item {
@@ -216,7 +222,7 @@ impl Effects {
     }
 
     pub(super) fn insert_if(&mut self, condition: bool, effect: Effect) {
-        self.bits |= u32::from(condition) << effect as u32;
+        self.bits |= u64::from(condition) << effect as u32;
     }
 
     pub(super) fn insert_item(&mut self, item: Item) {
@@ -259,6 +265,8 @@ impl Effects {
             "nextval" => &[E::Draws],
             "setval" => &[E::Draws, E::NodeLocal],
             "currval" | "lastval" => &[E::ReadsSequence],
+            "pg_notify" | "pg_listening_channels" => &[E::UsesChannels],
+            "current_query" => &[E::ReadsQuery],
             _ if starts(&["pgv_"]) => &[E::Unknown, E::UsesVariables],
             _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown, E::LocksAny],
             _ if starts(&["pg_advisory_unlock", "lo_", "loread", "lowrite"]) => &[E::NodeLocal],
@@ -275,6 +283,6 @@ impl Effects {
 }
 
 #[inline]
-fn bits(effects: &[Effect]) -> u32 {
+fn bits(effects: &[Effect]) -> u64 {
     effects.iter().fold(0, |bits, effect| bits | 1 << *effect as u32)
 }

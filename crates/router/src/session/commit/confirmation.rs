@@ -1,4 +1,4 @@
-//! Confirms commits that no marker precedes while `client_min_messages = error` may hide a canceled wait.
+//! Confirms commits whose canceled wait `client_min_messages = error` may hide, because no marker prevents it.
 //!
 //! The router commits once more, with warnings enabled, before the client receives ReadyForQuery. If the client's
 //! connection has an open transaction or further requests, it does so on a second connection.
@@ -13,6 +13,7 @@ use synapsedb_pg::sql::effects::{Effect, Effects};
 use super::marker_sql::CONFIRM;
 use crate::servers::connection::{self, Connection};
 use crate::session::context::SessionContext;
+use crate::session::effects::SessionEffects;
 
 /// How long a second connection waits. The client cannot cancel it, and its open transaction could block decoding.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,11 +28,26 @@ pub(crate) struct Confirmation {
     effects: Effects,
     /// A request in progress may commit without a marker and without warnings.
     pub(crate) is_due: bool,
+    /// The current transaction has run code that can suppress warnings.
+    has_hidden_setter: bool,
+    /// A confirmation becomes due if the marker of the request in progress finds that the transaction has written.
+    awaits_marker: bool,
 }
 
 impl Confirmation {
     pub(super) fn note_effects(&mut self, effects: &Effects) {
         self.effects.add(&effects.without_items());
+        self.has_hidden_setter |= effects.has(HIDDEN_SETTERS);
+    }
+
+    pub(crate) fn may_be_due(&self) -> bool {
+        self.is_due || self.awaits_marker
+    }
+
+    /// The last request in progress has its response, with this transaction status.
+    pub(crate) fn responded(&mut self, status: u8) {
+        (self.is_due, self.awaits_marker) = (false, false);
+        self.has_hidden_setter &= status != b'I';
     }
 
     pub(super) fn may_lack_warnings(&self, server: &Connection) -> bool {
@@ -45,6 +61,21 @@ impl Confirmation {
         self.is_due |= self.may_lack_warnings(server)
             && !context.route().guarded
             && context.worker.markers.may_mark(&context.account.database);
+    }
+
+    /// A marker precedes the commit of the current request. Deferred triggers run after it.
+    pub(super) fn note_marked(&mut self, session: &SessionEffects) {
+        self.awaits_marker |= self.has_hidden_setter && session.are_deferred(HIDDEN_SETTERS);
+    }
+
+    /// A marker has returned its row.
+    pub(crate) fn note_write(&mut self) {
+        self.is_due |= std::mem::take(&mut self.awaits_marker);
+    }
+
+    /// A request in a bracket commits, and its connection may not be free afterwards.
+    pub(crate) fn note_bracketed_commit(&mut self) {
+        self.is_due |= self.has_hidden_setter;
     }
 
     /// The commit, in the strongest class that the request may have used. The server's current setting decides

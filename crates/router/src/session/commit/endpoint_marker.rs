@@ -11,6 +11,7 @@
 use synapsedb_core::lease;
 use synapsedb_core::state::Level;
 use synapsedb_pg::sql::commits::{Commits, Shape};
+use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
@@ -20,6 +21,7 @@ use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
 use crate::servers::pending_responses::StatementId;
 use crate::session::context::SessionContext;
+use crate::session::effects::SCOPE;
 use crate::session::sql_text::without_comments;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::Forwarder;
@@ -204,16 +206,29 @@ impl Forwarder<'_, '_> {
         match commits {
             _ if in_batch => Plan::Bracket,
             Commits::Nothing if is_open => Plan::Marker(seen),
+            Commits::AtEnd if !is_open && self.reads_query_at_commit() => Plan::Bracket,
             Commits::AtEnd if !is_open => Plan::Wrapper { copies_in: shape.copies_in },
             Commits::Nothing | Commits::AtEnd => Plan::Nothing,
             Commits::Internally | Commits::Explicitly => Plan::Bracket,
         }
     }
 
+    /// Whether a deferred trigger would see the end of a wrapper in `current_query()`, and no scope guard is needed.
+    fn reads_query_at_commit(&self) -> bool {
+        let effects = &self.settings.effects;
+        effects.current().effects.has(&[Effect::ReadsQuery])
+            && effects.are_deferred(&[Effect::ReadsQuery])
+            && !self.commit.may_hide_scope
+            && !effects.exist(SCOPE)
+    }
+
     /// Sends what precedes a Query or FunctionCall, which `controls` transactions or not.
     pub(crate) fn precede_query(&mut self, plan: Plan, controls: bool) {
         if plan == Plan::Bracket {
             self.commit.confirmation.note_unmarked(self.context, self.server);
+            if self.context.marks_endpoint() && self.follows_implicit_transaction() {
+                self.commit.confirmation.note_bracketed_commit();
+            }
         }
         match plan {
             Plan::Nothing | Plan::Wait => {}
@@ -222,6 +237,7 @@ impl Forwarder<'_, '_> {
                 self.hidden_sync();
             }
             Plan::Wrapper { copies_in } => {
+                self.commit.confirmation.note_marked(&self.settings.effects);
                 let marks = self.context.marks_endpoint();
                 let marker = marks.then(|| self.provide_marker()).flatten();
                 self.prelude("begin");
@@ -346,6 +362,7 @@ impl Forwarder<'_, '_> {
 
     /// Inserts the endpoint marker, or only the scope guard, before the current message.
     pub(super) fn endpoint_marker(&mut self) {
+        self.commit.confirmation.note_marked(&self.settings.effects);
         let marks = self.context.marks_endpoint();
         if !self.may_prepare_hidden() {
             return self.run_once(if marks { ENDPOINT_MARKER } else { GUARD });

@@ -89,7 +89,7 @@ impl CommitState {
     }
 
     pub(super) fn connection_closed(&mut self) {
-        self.confirmation.is_due = false;
+        self.confirmation.responded(b'I');
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
     }
 

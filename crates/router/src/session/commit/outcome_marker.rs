@@ -120,6 +120,7 @@ impl Forwarder<'_, '_> {
 
     /// Inserts the marker before the current message.
     fn mark(&mut self, kind: CommitKind) {
+        self.commit.confirmation.note_marked(&self.settings.effects);
         let statement = self.context.worker.markers.statement(&self.context.worker.statements);
         self.ensure(&statement);
         let id = self.context.worker.markers.next();

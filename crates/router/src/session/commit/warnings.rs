@@ -3,7 +3,8 @@
 //! confirm the commit, and the client sees an ordinary success.
 //!
 //! `client_min_messages = error` suppresses that warning, so a marker lowers the setting for its commit. A request
-//! without a marker is instead followed by a commit of the router (see `confirmation`).
+//! without a marker, or whose deferred triggers can raise the setting again, is followed by a commit of the router
+//! (see `confirmation`).
 
 use std::task::{Context, Poll, ready};
 

@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use super::channel_use::ChannelUse;
 use super::client::{ClientStream, connection_loss};
 use super::commit::CommitState;
 use super::commit::scope::ScopeState;
@@ -176,9 +177,7 @@ impl Session {
                 }
             };
             self.context.entry.activity.set(Activity::Active);
-            if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
-                || self.settings.effects.is_deferred()
-            {
+            if self.must_take_channels() || self.settings.effects.is_deferred() {
                 checkout = Box::pin(self.resume_state(checkout)).await?;
             }
             let reason = std::future::poll_fn(|cx| self.poll_relay(cx, &mut checkout)).await;
@@ -213,6 +212,12 @@ impl Session {
         }
     }
 
+    fn must_take_channels(&self) -> bool {
+        let Self { context, statements, settings, client, .. } = self;
+        ChannelUse { context, statements, effects: &settings.effects }
+            .must_take_channels(&client.inbox)
+    }
+
     /// Checks that the session has lost no settings, and transfers its channels to the connection.
     async fn resume_state(&mut self, mut checkout: Checkout) -> Result<Checkout, Termination> {
         let Self { context, settings, .. } = self;
@@ -227,7 +232,7 @@ impl Session {
                 &connection_loss::settings_lost(),
             ));
         }
-        if listen::must_take_channels(&self.context, &self.statements, &self.client.inbox)
+        if self.must_take_channels()
             && let Err(ended) = self.channels().take_channels(&mut checkout.server).await
         {
             self.close_checkout(checkout);

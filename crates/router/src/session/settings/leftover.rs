@@ -1,8 +1,8 @@
 //! Determines what a statement may leave on its connection. Only what is known to be stateless leaves nothing.
 
 use synapsedb_pg::sql::effects::{Effect, Effects};
-use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::{session_scope, signals};
 
 use crate::servers::connection::Connection;
 use crate::servers::isolation::Leftover;
@@ -37,6 +37,10 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &Ses
         server.usage.note_changed_settings();
     } else if !is_stateless {
         server.usage.note(Leftover::Resettable);
+    }
+    if signals::returns_process_id(text) {
+        // A later `pg_terminate_backend` or `pg_cancel_backend` with that ID must not affect another client.
+        server.usage.note(Leftover::Permanent);
     }
     note_effects(server, &statement.effects, session);
 }

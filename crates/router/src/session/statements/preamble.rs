@@ -35,6 +35,8 @@ pub(crate) struct PreambleState {
     pub(super) is_inline: bool,
     /// That command has run, so the position of an error includes its length.
     is_shifted: bool,
+    /// That command starts the Query, so the position of a syntax error includes its length too.
+    is_prefixed: bool,
     /// The transaction has a snapshot, and may have deferred triggers.
     pub(super) may_have_triggers: bool,
 }
@@ -65,7 +67,13 @@ impl PreambleState {
     /// The Query has ended.
     pub(crate) fn responded(&mut self, is_idle: bool) {
         self.may_have_triggers &= !is_idle;
-        (self.lacks_sync, self.is_inline, self.is_shifted) = (false, false, false);
+        (self.lacks_sync, self.is_inline, self.is_shifted, self.is_prefixed) = Default::default();
+    }
+
+    /// A statement without visible effects to put at the start of the Query; empty if it already has that statement.
+    pub(crate) fn inline_statement(&mut self) -> Vec<u8> {
+        self.is_prefixed = !std::mem::replace(&mut self.is_inline, true);
+        if self.is_prefixed { [DISCARD_PLANS.as_bytes(), b";"].concat() } else { Vec::new() }
     }
 
     /// Whether a CommandComplete is that of the command which the router has put inside the Query.
@@ -76,8 +84,9 @@ impl PreambleState {
     }
 
     /// An error with its position in the client's query string, if that differs.
-    pub(crate) fn with_client_position(&self, error: &[u8]) -> Option<Bytes> {
-        let position: usize = error_field(error, b'P').filter(|_| self.is_shifted)?.parse().ok()?;
+    pub(crate) fn with_client_position(&self, server: &Connection, error: &[u8]) -> Option<Bytes> {
+        let is_shifted = self.is_shifted || self.is_prefixed && !server.expected.is_skipping();
+        let position: usize = error_field(error, b'P').filter(|_| is_shifted)?.parse().ok()?;
         Some(with_error_field(
             error,
             b'P',

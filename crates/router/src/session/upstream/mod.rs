@@ -4,6 +4,7 @@
 mod dumps;
 mod extended;
 mod hidden;
+mod missing_sync;
 mod signals;
 
 use synapsedb_pg::sql::effects::{Effect, Effects};
@@ -14,7 +15,6 @@ use super::commit::CommitState;
 use super::commit::endpoint_marker::Plan;
 use super::completion::Completion;
 use super::context::SessionContext;
-use super::listen;
 use super::moves::MoveState;
 use super::routing::Routing;
 use super::sequence_values::SequenceValues;
@@ -131,18 +131,8 @@ impl<'a> Forwarder<'a, '_> {
         if self.commit.wrapper.is_active() && !is_data && self.is_busy() {
             return Ok(self.wait());
         }
-        if let Some(subscriber) = self.context.entry.subscriber.get()
-            && listen::must_wait(
-                self.context,
-                self.client,
-                self.statements,
-                subscriber,
-                self.server,
-                (tag, length),
-                self.body(length),
-            )
-        {
-            return Ok(Step::More);
+        if self.waits_for_channels() {
+            return Ok(self.wait());
         }
         let of = self.data.get(self.at + HEADER_BYTES).copied();
         let in_batch = self.client.inbox.is_batch_open();
@@ -155,7 +145,7 @@ impl<'a> Forwarder<'a, '_> {
         if ends && matches!(step, Step::Next) {
             self.follow_request();
             // After an error in an earlier batch, a Query gets no response before the next Sync.
-            if (self.server.is_bracketed || self.commit.confirmation.is_due)
+            if (self.server.is_bracketed || self.commit.confirmation.may_be_due())
                 && (tag == b'S' || self.server.expected.cycles() == 1)
             {
                 self.client.pacing.pause_after_request();
@@ -181,7 +171,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         if self.sequences.is_pending()
             && !server.is_bracketed
-            && !self.commit.confirmation.is_due
+            && !self.commit.confirmation.may_be_due()
             && (is_wrapped || self.commit.requests.ends_transaction())
             && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
@@ -234,6 +224,9 @@ impl<'a> Forwarder<'a, '_> {
             b'F' => {
                 // A FunctionCall commits like the query that calls the function.
                 if let Some(step) = self.intercept_query(Some(b"select"), Flags::CALLS, length) {
+                    return Ok(step);
+                }
+                if let Some(step) = self.refuse_without_sync(length) {
                     return Ok(step);
                 }
                 let plan = self.plan_query(b"select", Flags::CALLS, false);
@@ -349,8 +342,12 @@ impl<'a> Forwarder<'a, '_> {
         if plan == Some(Plan::Wait) {
             return self.wait();
         }
-        if !references.is_empty() || rewritten.is_some() {
-            let text = self.with_server_names(text, &references);
+        let prefix = match self.prefix_without_sync(text, seen, length) {
+            Ok(prefix) => prefix,
+            Err(step) => return step,
+        };
+        if !references.is_empty() || rewritten.is_some() || !prefix.is_empty() {
+            let text = [prefix, self.with_server_names(text, &references)].concat();
             self.mark_query(seen, plan);
             self.commit.requests.query();
             add(&self.context.account.counters.queries, 1);
@@ -368,6 +365,9 @@ impl<'a> Forwarder<'a, '_> {
         }
         self.too_long();
         if let Some(step) = self.intercept_query(None, ANYTHING, length) {
+            return step;
+        }
+        if let Some(step) = self.refuse_without_sync(length) {
             return step;
         }
         let head = &self.data[self.at + HEADER_BYTES..];
