@@ -1,5 +1,6 @@
 //! The interface through which the router queries replication. Neither crate depends on the other.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -39,6 +40,12 @@ pub trait ReplicationService: Send + Sync {
     /// members have confirmed the commit of process `pid`; `false` immediately if another process canceled the wait.
     fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool>;
 
+    /// Has the agent of `node` publish these changes immediately, and waits until a quorum has stored them.
+    fn publish(&self, node: NodeId, changes: PolledChanges) -> BoxFuture<'_, anyhow::Result<()>>;
+
+    /// Whether endpoint commits wait for other members by default.
+    fn promises_quorum(&self) -> bool;
+
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
 
@@ -50,6 +57,29 @@ pub trait ReplicationService: Send + Sync {
 
     /// Whether the server's configuration sets the commit scope.
     fn is_scope_configured(&self) -> bool;
+}
+
+/// Changes that logical decoding omits, so that an agent otherwise finds them only by polling.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PolledChanges {
+    /// Roles or other global objects may have changed.
+    pub globals: bool,
+    /// The OIDs of the sequences that may have been set.
+    pub sequences: BTreeSet<u32>,
+    /// Any sequence may have been set.
+    pub any_sequence: bool,
+}
+
+impl PolledChanges {
+    /// Whether a sequence may have been set.
+    pub fn has_sequences(&self) -> bool {
+        self.any_sequence || !self.sequences.is_empty()
+    }
+
+    /// Whether nothing has changed.
+    pub fn is_empty(&self) -> bool {
+        !self.globals && !self.has_sequences()
+    }
 }
 
 /// The replication position of a node.

@@ -25,7 +25,7 @@ use synapsedb_transactions::two_phase::TwoPhase;
 use synapsedb_verification::verify::Comparisons;
 
 use crate::monitoring::flow_control::FlowControl;
-use crate::monitoring::{Handle, Subsystems, api, lag, position};
+use crate::monitoring::{Handle, Subsystems, api, lag, polled_changes, position};
 use crate::orphans;
 use crate::task::Task;
 
@@ -56,6 +56,7 @@ pub(crate) fn create(
         flow: FlowControl::new(&mut registry),
         recent,
         positions: position::PositionSession::new(),
+        publication: polled_changes::Publication::new(),
     });
     registry.register_collector(Box::new(lag::Metrics { parts: parts.clone() }));
     let routes = orphans::api::routes(parts.recent.node.clone());

@@ -106,6 +106,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     stream::serve::offer(recent, durability);
     lag::serve(parts);
     position::serve(parts);
+    super::monitoring::polled_changes::serve(parts);
     super::monitoring::late_transactions::serve(parts);
     verify::serve(comparisons);
     synapsedb_replica::this_node::gaps::serve(&recent.node);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::sequence::{Allocation, Cluster, Reservation};
@@ -103,15 +103,7 @@ impl Allocator {
         let Scan { sequences, locked } = server.scan(None).await?;
         let scan_time = started.elapsed();
         let changed = self.check(&sequences, primary, None).await?;
-        let undivided: Vec<_> =
-            sequences.iter().filter(|sequence| sequence.layout(&self.node).is_none()).collect();
-        match primary.filter(|_| !undivided.is_empty()) {
-            Some(node) if node == self.node.identity.node => {
-                server.record_undivided(&undivided).await?
-            }
-            Some(_) => server.follow_undivided(&undivided).await?,
-            None => {}
-        }
+        self.check_undivided(&sequences, primary).await?;
         let is_busy = |sequence: &&Sequence| {
             let earlier = self.positions.get(&sequence.oid);
             sequence.is_called
@@ -123,6 +115,43 @@ impl Allocator {
             sequences.iter().map(|sequence| (sequence.oid, (sequence.value, wal))).collect();
         self.overruns.retain(|oid| self.positions.contains_key(&oid) || locked.contains(&oid));
         Ok(Outcome { scan_time, busy, has_work: !changed.is_empty() || !locked.is_empty() })
+    }
+
+    /// Takes one step for the `selected` sequences, or for all. Returns those that must be checked again.
+    pub(super) async fn announce(
+        &mut self,
+        selected: Option<&[u32]>,
+        primary: Option<NodeId>,
+    ) -> Result<Vec<u32>> {
+        let server = self.server().await?;
+        let mut scan = server.scan(selected).await?;
+        // The router's OIDs are outdated if a sequence has been replaced.
+        if selected.is_some_and(|oids| scan.sequences.len() + scan.locked.len() < oids.len()) {
+            scan = server.scan(None).await?;
+        }
+        let changed = self.check(&scan.sequences, primary, None).await?;
+        let is_recorded = self.check_undivided(&scan.sequences, primary).await?;
+        ensure!(is_recorded, "could not record the position of a sequence");
+        Ok([changed, scan.locked].concat())
+    }
+
+    /// Records the positions of the undivided sequences on the primary, and follows them elsewhere.
+    /// Returns false if the server has rejected the record.
+    async fn check_undivided(
+        &mut self,
+        sequences: &[Sequence],
+        primary: Option<NodeId>,
+    ) -> Result<bool> {
+        let server = self.server().await?;
+        let undivided: Vec<_> =
+            sequences.iter().filter(|sequence| sequence.layout(&self.node).is_none()).collect();
+        match primary.filter(|_| !undivided.is_empty()) {
+            Some(node) if node == self.node.identity.node => {
+                server.record_undivided(&undivided).await
+            }
+            Some(_) => server.follow_undivided(&undivided).await.map(|()| true),
+            None => Ok(true),
+        }
     }
 
     /// Takes one step for each sequence, and returns those that needed one. After the `deadline`, steps that neither

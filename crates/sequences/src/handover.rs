@@ -16,6 +16,7 @@ use synapsedb_replica::this_node::ThisNode;
 
 use super::allocator::{Allocator, ClusterView};
 use super::server::{Mark, MarkKey, Name, Scan, Sequence, Server};
+use super::used_values;
 
 pub(super) const SERVICE: &str = "sequences.handover";
 /// How long a healthy member may take to respond.
@@ -104,13 +105,13 @@ async fn hand_over(
 /// Makes this node's sequences continue after those of the earlier primaries.
 pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result<()> {
     let (node, server) = (allocator.node.clone(), allocator.server().await?);
-    let requests =
-        join_all(node.other_members().into_keys().map(|member| request(&node, member, epoch)));
+    let members: Vec<_> = node.other_members().into_keys().collect();
+    let requests = join_all(members.iter().map(|member| request(&node, *member, epoch)));
     let (responses, scan) = tokio::join!(requests, server.scan(None));
     let (Scan { sequences, locked }, replicated) = (scan?, server.marks().await?);
     let mut transfers = BTreeMap::new();
     allocator.received.clear();
-    let lacks_response = responses.iter().any(Option::is_none);
+    let failed = responses.iter().position(Option::is_none).map(|index| members[index]);
     for response in responses.into_iter().flatten() {
         transfers.extend(response.transfers);
         for (key, mark) in response.marks {
@@ -126,12 +127,15 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
         match transfers.remove(&sequence.name) {
             Some(transfer) if accept(&server, &view, &sequence, transfer).await? => {}
             None if view.allocation(&sequence).is_none() => {
-                if server.continue_undivided(&sequence).await? && lacks_response {
+                if server.continue_undivided(&sequence).await? && failed.is_some() {
                     allocator.overruns.record_unknown_position(&sequence);
                 }
             }
             _ => remaining.push(sequence),
         }
+    }
+    if let Some(failed) = failed {
+        used_values::reserve(allocator, &view, &remaining, failed, &replicated).await?;
     }
     allocator.unmoved = remaining.iter().map(|sequence| sequence.oid).chain(locked).collect();
     let deadline = Some(Instant::now() + ANNOUNCEMENT_TIME);

@@ -2,18 +2,19 @@
 //! chooses the range.
 //!
 //! **Layers:** `installed` ·
-//! `server` ← `overruns` ← `allocator` ← `handover`
+//! `server` ← `overruns` ← `allocator` ← `used_values` ← `handover`
 
 mod allocator;
 mod handover;
 pub mod installed;
 mod overruns;
 mod server;
+mod used_values;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_replica::recent::RecentWrites;
@@ -26,6 +27,9 @@ use self::overruns::Overruns;
 
 /// The interval between checks of the sequences that advance quickly.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long an announcement retries a sequence that is locked or keeps changing.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maintains the sequences of one database.
 pub struct Sequences {
@@ -112,6 +116,27 @@ impl Sequences {
         let mut allocator = self.allocator.lock().await;
         let primary = self.primary(&mut allocator);
         allocator.check_all(primary).await.map(drop)
+    }
+
+    /// Commits the reservations for the current positions of the `selected` sequences, or of all.
+    ///
+    /// # Errors
+    /// The server cannot be reached, or a sequence remains locked.
+    pub async fn announce(&self, mut selected: Option<Vec<u32>>) -> Result<()> {
+        let mut deadline = None;
+        loop {
+            let mut allocator = self.allocator.lock().await;
+            let primary = self.primary(&mut allocator);
+            let pending = allocator.announce(selected.as_deref(), primary).await?;
+            drop(allocator);
+            if pending.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() > *deadline.get_or_insert(Instant::now() + ANNOUNCEMENT_TIMEOUT) {
+                bail!("another transaction has locked a sequence");
+            }
+            selected = Some(pending);
+        }
     }
 
     async fn check_busy(&self, busy: &[u32]) -> Result<()> {

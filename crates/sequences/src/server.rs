@@ -67,6 +67,11 @@ impl Sequence {
         LocalState { run, value, is_called, is_distributed }
     }
 
+    /// The value before the next one.
+    pub(super) fn used(&self) -> i64 {
+        if self.is_called { self.value } else { self.value.saturating_sub(self.increment) }
+    }
+
     pub(super) fn is_changed_by(&self, plan: &Plan) -> bool {
         plan.set.is_some()
             || !plan.reservations.is_empty()
@@ -99,6 +104,11 @@ pub(super) struct MarkKey {
 }
 
 impl MarkKey {
+    /// The key of the end of a node's run.
+    pub(super) fn of_run(name: Name, node: NodeId) -> Self {
+        Self { name, node: node.get().into() }
+    }
+
     pub(super) fn reservation(&self, (upto, claimed): Mark) -> Option<Reservation> {
         let kind = *KINDS.get(usize::try_from(self.node / KIND_STEP).ok()?)?;
         Some(Reservation {
@@ -202,6 +212,17 @@ impl Server {
         Ok(unless_refused(row)?.is_none_or(|row| row.get(0)))
     }
 
+    /// The last value in the sequence's indexed columns that continues from `after`, if there is one.
+    pub(super) async fn last_value_in_use(
+        &self,
+        sequence: &Sequence,
+        after: i64,
+    ) -> Result<Option<i64>> {
+        let sql = "select synapsedb.last_value_in_use($1, $2)";
+        let row = unless_refused(self.0.query_one_again(sql, &[&sequence.oid, &after]).await)?;
+        Ok(row.and_then(|row| row.get(0)))
+    }
+
     pub(super) async fn set(&self, sequence: &Sequence, value: i64, is_called: bool) -> Result<()> {
         let result = self
             .0
@@ -210,15 +231,15 @@ impl Server {
         unless_refused(result).map(drop)
     }
 
-    /// Replicates the positions of sequences that are not divided among the nodes.
-    pub(super) async fn record_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
+    /// Replicates the positions of sequences that are not divided among the nodes. Returns whether it succeeded.
+    pub(super) async fn record_undivided(&self, sequences: &[&Sequence]) -> Result<bool> {
         let positions =
             sequences.iter().map(|Sequence { name, start, value, is_called, .. }| {
                 (name, (*is_called || value != start).then_some(value), is_called)
             });
         let positions = serde_json::to_string(&positions.collect::<Vec<_>>())?;
         let sql = "select synapsedb.record_undivided_sequences($1::text::jsonb)";
-        unless_refused(self.0.query_again(sql, &[&positions]).await).map(drop)
+        unless_refused(self.0.query_again(sql, &[&positions]).await).map(|rows| rows.is_some())
     }
 
     /// Advances such sequences to the positions that the primary has replicated.

@@ -14,6 +14,15 @@ begin
 end
 $set$;
 
+-- Whether a client runs the current statement in a cluster of several nodes, where a failover can affect its result.
+create or replace function synapsedb.warns_of_failover() returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $warns$
+begin
+    return not (current_setting('session_replication_role') = 'replica' and pg_replication_origin_session_is_setup())
+        and not exists (select from synapsedb.durability_state where members = '[]');
+end
+$warns$;
+
 -- Sets REPLICA IDENTITY FULL on a table without a usable primary key. It does the same if the table has a key but the
 -- user has chosen another index, because the other nodes find rows by the key. Without a key, another index is not
 -- enough if the table has generated or identity columns, whose updates need the old row. The cached plans date from
@@ -40,7 +49,12 @@ begin
     if described.relkind not in ('r', 'p') or described.relpersistence <> 'p' then
         if described.relpersistence = 'u' then
             insert into synapsedb.captured_relation values (relation) on conflict do nothing;
-            raise notice 'table % is unlogged: its rows stay on this node', relation::regclass;
+            if synapsedb.warns_of_failover() then
+                raise warning 'table % is unlogged: its rows stay on this node', relation::regclass
+                    using hint = 'The table is emptied when the primary changes. To keep its rows, use SET LOGGED.';
+            else
+                raise notice 'table % is unlogged: its rows stay on this node', relation::regclass;
+            end if;
         end if;
         return;
     end if;
@@ -65,6 +79,30 @@ begin
     end if;
 end
 $identify$;
+
+-- Reports a sequence whose values can repeat or decrease after a few failovers.
+create or replace function synapsedb.report_sequence_limits(sequence regclass) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $limits$
+declare
+    s constant pg_sequence := (select p from pg_sequence p where p.seqrelid = sequence);
+    shares constant integer := (select sequence_stride from synapsedb.node);
+    length constant numeric := synapsedb.block_length(s, shares);
+    steps constant numeric :=
+        (case when s.seqincrement > 0 then s.seqmax else s.seqmin end - s.seqstart::numeric) / s.seqincrement;
+begin
+    if length is null and synapsedb.warns_of_failover() then
+        raise warning 'sequence % cycles or has too few values: every node uses its full range', sequence
+            using hint = 'Values can repeat after a failover. Use the sequence only at the write endpoint, '
+                || 'and not for keys.';
+    elsif length is null then
+        raise notice 'sequence % cycles or has too few values: every node uses its full range', sequence;
+    -- A failover skips up to a round of blocks.
+    elsif steps + 1 < 16 * shares * length and synapsedb.warns_of_failover() then
+        raise warning 'sequence % has few values: after some failovers, it can continue at a lower value', sequence
+            using hint = 'The values remain unique. If they must not decrease, give the sequence a larger range.';
+    end if;
+end
+$limits$;
 
 create or replace function synapsedb.upkeep_ddl() returns event_trigger
 language plpgsql security definer set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $upkeep$
@@ -110,10 +148,7 @@ begin
             -- Nearly all sequences are long enough for any cluster.
             continue when numbers.increment = 1 and not numbers.cycle_option and numbers.start_value < 1000000000
                 and numbers.maximum_value > 2000000000;
-            if (select synapsedb.block_length(s, (select sequence_stride from synapsedb.node)) is null
-                from pg_sequence s where s.seqrelid = command.objid) then
-                raise notice 'sequence % cycles or has too few values: every node uses its full range', command.objid::regclass;
-            end if;
+            perform synapsedb.report_sequence_limits(command.objid);
         elsif not is_plain or pg_get_replica_identity_index(command.objid) is null then
             perform synapsedb.identify_table(command.objid);
             if tg_tag = 'ALTER TABLE' and (select relhassubclass from pg_class where oid = command.objid) then
@@ -129,4 +164,5 @@ end
 $upkeep$;
 
 -- The event trigger runs as its owner, and no other role needs these functions.
-revoke all on function synapsedb.identify_table(oid), synapsedb.set_replica_identity(regclass, text) from public;
+revoke all on function synapsedb.identify_table(oid), synapsedb.set_replica_identity(regclass, text),
+    synapsedb.warns_of_failover(), synapsedb.report_sequence_limits(regclass) from public;

@@ -59,7 +59,7 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
     let taken_over = async {
         let news = take_over(member, epoch, patience).await?;
         await_global_transactions(member).await;
-        take_over_sequences(member, epoch).await;
+        tokio::join!(take_over_sequences(member, epoch), member.replication.take_over_roles());
         Some(news)
     };
     tokio::select! {

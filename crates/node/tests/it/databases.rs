@@ -28,7 +28,7 @@ async fn cluster() -> Cluster {
     .await
 }
 
-/// Runs a program of PostgreSQL, which must succeed without a warning.
+/// Runs a program of PostgreSQL, which must succeed without a warning other than about the kind of a new object.
 fn run(program: &str, server: &Server, arguments: &[&str]) {
     let output = Command::new(programs(None).unwrap().join(program))
         .env("PGPASSWORD", &server.password)
@@ -39,6 +39,8 @@ fn run(program: &str, server: &Server, arguments: &[&str]) {
     let errors = String::from_utf8_lossy(&output.stderr);
     let is_expected = |line: &str| {
         line.contains("role") && line.contains("already exists")
+            || line.contains("is unlogged")
+            || line.contains("too few values")
             || !line.contains("WARNING") && !line.contains("ERROR")
     };
     assert!(output.status.success() && errors.lines().all(is_expected), "{arguments:?}: {errors}");

@@ -81,6 +81,7 @@ mod outages;
 mod outcome;
 mod parallel_apply;
 mod policies;
+mod polled_changes;
 mod prefetch;
 mod prepared_operations;
 mod privileges;

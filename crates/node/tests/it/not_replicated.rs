@@ -1,4 +1,4 @@
-//! The creator of an unreplicated object gets a notice; partitioned tables are replicated like other tables.
+//! The creator of an unreplicated object gets a warning; partitioned tables are replicated like other tables.
 
 use std::process::Command;
 
@@ -19,6 +19,55 @@ pub(crate) fn psql(server: &Server, sql: &str) -> String {
     let text = String::from_utf8_lossy(&text).into_owned();
     assert!(output.status.success(), "{sql}: {text}");
     text
+}
+
+/// An endpoint for a superuser, which exists on all nodes.
+pub(crate) async fn superuser(cluster: &Cluster, endpoint: Server) -> Server {
+    let (exists, node) = ("select to_regrole('overseer') is not null", cluster.node(1));
+    if node.value(exists).await == "f" {
+        node.agent_server().sql("create role overseer superuser login password 'secret'").await;
+    }
+    cluster.all_show(exists, &["t"]).await;
+    Server { user: "overseer".into(), password: "secret".into(), ..endpoint }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_with_a_local_effect_get_a_warning_in_a_cluster_of_several_nodes() {
+    for nodes in [1, 2] {
+        let cluster = crate::binary().lay_out(nodes);
+        cluster.start().await;
+        let main = superuser(&cluster, cluster.write_endpoint()).await;
+        let local = main.in_database("postgres");
+        let not_replicated = Some("database \"postgres\" is not replicated");
+        for (server, sql, warning) in [
+            (&main, "alter system set work_mem = '5MB'", Some("ALTER SYSTEM is not replicated")),
+            (&local, "alter system reset work_mem", Some("ALTER SYSTEM is not replicated")),
+            (&local, "create table notes (id int)", not_replicated),
+            (&local, "select 1; create table copied as table notes", not_replicated),
+            (&local, "select 1 as id into selected", not_replicated),
+            (&local, "do 'begin create table inner_notes (); end'", not_replicated),
+            (&local, "create temp table scratch (); insert into notes values (1)", None),
+            (&main, "create table kept (id serial primary key)", None),
+            (&main, "create unlogged table cache (id int)", Some("table public.cache is unlogged")),
+            (&main, "alter table kept set unlogged", Some("table public.kept is unlogged")),
+            (&main, "insert into cache values (1); select setval('kept_id_seq', 5)", None),
+            (&main, "create sequence wheel cycle", Some("sequence public.wheel cycles")),
+            (
+                &main,
+                "create sequence tiny as smallint",
+                Some("sequence public.tiny has few values"),
+            ),
+        ] {
+            let text = psql(server, sql);
+            match warning.filter(|_| nodes > 1) {
+                Some(warning) => assert!(
+                    text.contains(&format!("WARNING:  {warning}")) && text.contains("HINT:"),
+                    "{sql}: {text}"
+                ),
+                None => assert!(!text.contains("WARNING"), "{sql}: {text}"),
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

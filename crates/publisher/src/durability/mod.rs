@@ -163,13 +163,19 @@ impl Durability {
     }
 
     /// The publisher has read an endpoint commit whose session may wait for other members.
-    pub(crate) fn expect_waiting(&self) {
+    pub fn expect_waiting(&self) {
         self.quorum_until_ms.store(self.now_ms() + HURRY_MS, Ordering::Relaxed);
     }
 
     /// The publisher has read a commit whose session may wait for any class.
     pub(crate) fn expect_any_class(&self) {
         self.any_class_until_ms.store(self.now_ms() + HURRY_MS, Ordering::Relaxed);
+    }
+
+    /// Whether the commit of a session that has just stopped waiting at `lsn` has reached its quorum. The wait can also
+    /// have been canceled.
+    pub fn is_confirmed(&self, lsn: Lsn) -> bool {
+        self.view.lock().flush >= lsn
     }
 
     /// The default class at the write and split endpoints.

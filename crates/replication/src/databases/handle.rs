@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use synapsedb_cluster::database_service::{AdditionalDatabase, Admission, DatabaseService};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
-    OutcomeQuery, Position, PositionError, ReplicationService,
+    OutcomeQuery, PolledChanges, Position, PositionError, ReplicationService,
 };
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::database::lag::NodeLags;
@@ -290,6 +290,14 @@ impl ReplicationService for Database {
                 Err(_) => false,
             }
         })
+    }
+
+    fn publish(&self, node: NodeId, changes: PolledChanges) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.replication().await?.publish(node, changes).await })
+    }
+
+    fn promises_quorum(&self) -> bool {
+        self.manager.main.promises_quorum()
     }
 
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {

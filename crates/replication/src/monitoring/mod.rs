@@ -8,6 +8,7 @@ mod last_commit;
 pub(crate) mod late_transactions;
 mod lock_holders;
 pub(crate) mod orphan_periods;
+pub(crate) mod polled_changes;
 pub(crate) mod position;
 pub(crate) mod probe;
 mod shards;
@@ -25,7 +26,7 @@ use anyhow::Result;
 use futures_util::future::BoxFuture;
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
-    OutcomeQuery, Position, PositionError, ReplicationService,
+    OutcomeQuery, PolledChanges, Position, PositionError, ReplicationService,
 };
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::durability::Class;
@@ -56,6 +57,7 @@ pub(crate) struct Subsystems {
     pub(crate) comparisons: Arc<Comparisons>,
     pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
+    pub(crate) publication: polled_changes::Publication,
     pub(crate) flow: Arc<flow_control::FlowControl>,
 }
 
@@ -210,11 +212,6 @@ impl Handle {
         self.parts.recent.node.database()
     }
 
-    /// Whether commits wait for other members by default.
-    pub fn promises_quorum(&self) -> bool {
-        self.parts.durability.endpoint_class() > Class::Local
-    }
-
     /// The state of the local node in this database.
     pub fn this_node(&self) -> Arc<synapsedb_replica::this_node::ThisNode> {
         self.parts.recent.node.clone()
@@ -283,6 +280,14 @@ impl ReplicationService for Handle {
             node,
             pid,
         ))
+    }
+
+    fn publish(&self, node: NodeId, changes: PolledChanges) -> BoxFuture<'_, Result<()>> {
+        Box::pin(polled_changes::publish(&self.parts, node, changes))
+    }
+
+    fn promises_quorum(&self) -> bool {
+        self.parts.durability.endpoint_class() > Class::Local
     }
 
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {

@@ -12,7 +12,7 @@ use synapsedb_core::version::VersionVector;
 use synapsedb_replica::global::server;
 use synapsedb_replica::terms::stranded;
 
-use super::{Handle, position};
+use super::{Handle, polled_changes, position};
 
 impl Handle {
     /// This member may pass writes of `epoch` until `until_ms` on the lease clock; 0 revokes the permit.
@@ -84,6 +84,15 @@ impl Handle {
     /// The server cannot be reached.
     pub async fn take_over_sequences(&self, epoch: Epoch) -> Result<()> {
         self.parts.sequences.take_over(epoch).await
+    }
+
+    /// Applies the changes of roles that the earlier primaries have published. After a failure, the next poll does so.
+    pub async fn take_over_roles(&self) {
+        if let Err(error) = polled_changes::apply_globals(&self.parts).await {
+            tracing::warn!(
+                "could not apply the latest changes of roles before accepting writes: {error:#}"
+            );
+        }
     }
 
     /// Whether the primary of an epoch is known to have completed its takeover.

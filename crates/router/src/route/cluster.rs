@@ -136,6 +136,11 @@ impl Cluster {
         }
     }
 
+    /// Whether another node could become the primary.
+    pub(crate) fn has_several_nodes(&self) -> bool {
+        self.state.borrow().present().count() > 1
+    }
+
     /// Whether a node is the primary, or owns shards of a database.
     pub(crate) fn is_writer(&self, state: &ClusterState, database: &str, node: NodeId) -> bool {
         state.primary == Some(node) || self.is_owner(state, database, node)

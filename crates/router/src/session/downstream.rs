@@ -116,10 +116,8 @@ impl ResponseForwarder<'_> {
             if self.awaits_confirmation(server, tag, &message[HEADER_BYTES..]) {
                 break;
             }
-            if tag == backend::READY_FOR_QUERY
-                && let Some(error) = self.commit.warnings.take_unconfirmed()
-            {
-                splice.output_at(at).put_slice(&error);
+            if tag == backend::READY_FOR_QUERY {
+                self.precede_ready(&mut splice, at);
             }
             let action = self.process(server, tag, &message[HEADER_BYTES..]);
             let action = if is_dropped { Action::Drop } else { action };
@@ -138,6 +136,16 @@ impl ResponseForwarder<'_> {
             at += whole;
         }
         Ok(Output { onward: splice.finish(at), used: at })
+    }
+
+    /// Inserts the results of the waits that have delayed the ReadyForQuery at `at`.
+    fn precede_ready(&mut self, splice: &mut Splice<'_>, at: usize) {
+        if let Some(warnings) = self.completion.publication.take_warnings() {
+            splice.output_at(at).put_slice(&warnings);
+        }
+        if let Some(error) = self.commit.warnings.take_unconfirmed() {
+            splice.output_at(at).put_slice(&error);
+        }
     }
 
     /// Sends the client whole messages as if the server had sent them.
@@ -274,10 +282,15 @@ impl ResponseForwarder<'_> {
         waits
     }
 
-    /// Whether a message waits for the confirmation of row locks or of a commit.
+    /// Whether a message waits for the confirmation of row locks or of a commit, or for a publication.
     fn awaits_confirmation(&mut self, server: &Connection, tag: u8, body: &[u8]) -> bool {
         match (tag, body) {
             (backend::READY_FOR_QUERY, b"T") if self.awaits_row_locks(server) => true,
+            (backend::READY_FOR_QUERY, &[status])
+                if self.completion.publication.starts(self.context, server, status) =>
+            {
+                true
+            }
             (backend::NOTICE_RESPONSE, _) => {
                 self.commit.awaits_confirmation(self.context, server, body)
             }
@@ -434,7 +447,10 @@ impl ResponseForwarder<'_> {
             b"DEALLOCATE\0" => self.statements.named.deallocated(),
             _ => {}
         }
-        Action::Pass
+        self.completion.local.warning(self.context, body).map_or(Action::Pass, |mut both| {
+            messages::put_message(&mut both, backend::COMMAND_COMPLETE, &[body]);
+            Action::Replace(both.into())
+        })
     }
 
     fn translate_error(&mut self, server: &mut Connection, body: &[u8]) -> Action {
@@ -546,6 +562,7 @@ impl ResponseForwarder<'_> {
         self.moves.responded(is_idle);
         if is_idle {
             self.shards.end_transaction(self.context);
+            self.completion.note_idle();
         }
         self.shards.reset_message();
         self.statements.preamble.responded(is_idle);

@@ -51,7 +51,7 @@ pub(super) struct Examination {
     /// Routines may have changed since the catalog was validated.
     pub(super) is_stale: bool,
     /// `effects` may be incomplete, for that or another reason.
-    is_provisional: bool,
+    pub(super) is_provisional: bool,
 }
 
 /// The statements whose effects may be incomplete.

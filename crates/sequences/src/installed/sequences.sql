@@ -261,6 +261,34 @@ begin
 end
 $values$;
 
+-- The last value in the sequence's indexed columns that continues from `after`; null if there is none. The search ends
+-- at a gap of more than a round of blocks, so that an outlier does not use up the sequence.
+create or replace function synapsedb.last_value_in_use(target oid, after bigint) returns bigint
+language plpgsql set search_path = pg_catalog, pg_temp as $last$
+declare
+    s constant pg_sequence := (select p from pg_sequence p where seqrelid = target);
+    shares constant integer := (select sequence_stride from synapsedb.node);
+    gap constant numeric := (shares + 1) * synapsedb.block_length(s, shares) * s.seqincrement;
+    last bigint := after;
+    next bigint;
+    c record;
+begin
+    for c in select * from synapsedb.searchable_sequence_columns(target, 0) where gap is not null loop
+        loop
+            select r.result into next from synapsedb.as_owner(array[c.relation::text],
+                format('select %s(%I)::bigint from %s where %2$I between %4$L::bigint and %5$L::bigint',
+                    case when gap > 0 then 'max' else 'min' end, c.attname, c.relation,
+                    greatest(least(last, last + gap), s.seqmin), least(greatest(last, last + gap), s.seqmax)),
+                'result bigint', false, false, null) as r (result bigint);
+            exit when next is null or next = last;
+            last := next;
+        end loop;
+    end loop;
+    return nullif(last, after);
+end
+$last$;
+revoke all on function synapsedb.last_value_in_use(oid, bigint) from public;
+
 -- Follows sequences that were dropped or renamed, or whose tables were distributed.
 create or replace function synapsedb.track_sequences() returns void language plpgsql set search_path = pg_catalog, pg_temp as $track$
 declare

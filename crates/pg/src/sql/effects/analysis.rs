@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pg_query::protobuf::{DropBehavior, OnCommitAction, VariableSetKind};
+use pg_query::protobuf::{DropBehavior, ObjectType, OnCommitAction, VariableSetKind};
 use serde_json::Value;
 
 use super::plpgsql::{self, Fragment};
@@ -100,6 +100,11 @@ impl Analysis {
                     .1
             };
             self.expects_set_clause |= matches!(name.as_str(), "update" | "alter");
+            let changes_role = match name.as_str() {
+                "create" | "alter" | "drop" => tokens.is(at + 1, &["role", "user", "group"]),
+                verb => matches!(verb, "grant" | "revoke"),
+            };
+            self.effects.insert_if(changes_role, E::ChangesRoles);
             match name.as_str() {
                 "into" | "copy" => self.refer(Access::Insert, &target()),
                 "update" | "delete" | "truncate" => self.refer(Access::Write, &target()),
@@ -276,6 +281,8 @@ impl Analysis {
         if ddl.split(' ').any(|prefix| kind.starts_with(prefix)) {
             self.refer(Access::Write, EVENT_TRIGGERS);
         }
+        let renames_role = fields["rename_type"] == ObjectType::ObjectRole as i32;
+        self.effects.insert_if(kind.contains("Role") || renames_role, E::ChangesRoles);
         match kind {
             "SelectStmt" | "ExplainStmt" | "VariableShowStmt" | "ConstraintsSetStmt"
             | "FetchStmt" | "ClosePortalStmt" => {}

@@ -330,6 +330,8 @@ fn generalized(effects: &Effects) -> Effects {
         Effect::RunsHiddenCommand,
         Effect::UsesVariables,
     ]);
+    // Nor must it make all their commits wait for the agent.
+    general.remove(&[Effect::SetsSequence, Effect::ChangesRoles]);
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),

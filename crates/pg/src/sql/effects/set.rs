@@ -69,6 +69,10 @@ pub enum Effect {
     DrawsAny,
     /// Calls `setval` for such a sequence.
     SetsAnySequence,
+    /// Calls `setval` for any sequence, known or not.
+    SetsSequence,
+    /// Creates, alters or drops a role, or changes a membership.
+    ChangesRoles,
     /// Calls `currval` or `lastval`.
     ReadsSequence,
     /// Sends notifications, or lists or removes the session's channels.
@@ -188,6 +192,8 @@ impl Effects {
             E::Draws,
             E::DrawsAny,
             E::SetsAnySequence,
+            E::SetsSequence,
+            E::ChangesRoles,
             E::ReadsSequence,
             E::UsesChannels,
             E::ReadsQuery,
@@ -263,7 +269,7 @@ impl Effects {
             | "pg_backup_start"
             | "pg_replication_origin_session_setup" => &[E::Holds, E::HoldsUnlisted],
             "nextval" => &[E::Draws],
-            "setval" => &[E::Draws, E::NodeLocal],
+            "setval" => &[E::Draws, E::NodeLocal, E::SetsSequence],
             "currval" | "lastval" => &[E::ReadsSequence],
             "pg_notify" | "pg_listening_channels" => &[E::UsesChannels],
             "current_query" => &[E::ReadsQuery],

@@ -124,6 +124,22 @@ fn unknown_code_sets_the_parameters_that_it_names() {
 }
 
 #[test]
+fn routines_that_change_roles_or_set_sequences_are_recognized() {
+    for (body, expected) in [
+        ("begin create user a; end", (true, false)),
+        ("begin alter role a rename to b; end", (true, false)),
+        ("begin execute format('revoke %I from %I', a, b); end", (true, false)),
+        ("begin q := 'alter user ' || a || b; execute q; end", (true, false)),
+        ("begin execute format('select setval(%L, %s)', a, b); end", (false, true)),
+        ("begin set role a; grant select on t to a; perform nextval('s'); end", (false, false)),
+    ] {
+        let effects = Analysis::of_routine(body).effects;
+        let found = (effects.has(&[E::ChangesRoles]), effects.has(&[E::SetsSequence]));
+        assert_eq!(found, expected, "{body}");
+    }
+}
+
+#[test]
 fn only_statements_that_run_a_lock_request_take_the_lock() {
     let catalog = catalog();
     for (text, locks) in [

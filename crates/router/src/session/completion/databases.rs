@@ -57,6 +57,13 @@ impl DatabaseState {
         }
     }
 
+    /// Whether the session's database is known not to be replicated.
+    pub(super) fn is_local(&self, context: &SessionContext) -> bool {
+        let (cluster, name) = (context.cluster(), &context.account.database);
+        let is_listed = || cluster.databases.as_ref().is_some_and(|all| all.is_local(name));
+        context.database_id().is_none() && (self.local_to.is_some() || is_listed())
+    }
+
     pub(crate) fn has_waited(&self) -> bool {
         self.has_waited
     }

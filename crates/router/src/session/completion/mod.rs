@@ -4,19 +4,24 @@ pub(super) mod databases;
 mod ddl_announcement;
 pub(crate) mod drop_database;
 mod flow_control;
+mod local_effects;
 mod maintenance;
+mod publication;
 pub(super) mod ready;
 
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::input_buffer::InputBuffer;
+use super::client::pacing::Pacing;
 use super::context::SessionContext;
 use super::settings::ClientSettings;
 use crate::servers::connection::Connection;
 use databases::DatabaseState;
 use ddl_announcement::DdlAnnouncement;
 use flow_control::FlowState;
+use local_effects::LocalEffects;
 use maintenance::MaintenanceTracker;
+use publication::Publication;
 use ready::{Hold, ReadyGate};
 
 /// A session's outstanding work after its current transaction.
@@ -27,6 +32,8 @@ pub(crate) struct Completion {
     pub(super) flow: FlowState,
     pub(super) maintenance: MaintenanceTracker,
     pub(super) databases: DatabaseState,
+    pub(super) publication: Publication,
+    pub(super) local: LocalEffects,
 }
 
 /// The circumstances of a ReadyForQuery.
@@ -40,6 +47,33 @@ pub(crate) struct CycleEnd<'a> {
 }
 
 impl Completion {
+    /// Records the current statement, which is about to run.
+    pub(super) fn note_statement(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        pacing: &mut Pacing,
+        text: &[u8],
+    ) {
+        let traits = settings.effects.current().traits;
+        if traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) {
+            self.publication.note_databases(context, text);
+        }
+        if self.publication.note_statement(settings) {
+            // The changes are cleared only when no request is in progress.
+            pacing.pause_after_request();
+        }
+        if traits.has(Flags::CREATES) && self.databases.is_local(context) {
+            self.local.note_creation(text);
+        }
+    }
+
+    /// No request is in progress, and no transaction is open.
+    pub(super) fn note_idle(&mut self) {
+        self.publication.clear();
+        self.local.clear();
+    }
+
     /// Takes the body of a CommandComplete.
     pub(super) fn note_tag(
         &mut self,
@@ -50,6 +84,7 @@ impl Completion {
         self.maintenance.note_completion(context, settings, body);
         self.ddl.note_completion(body, settings.traits());
         self.flow.note_completion(body);
+        self.publication.note_completion(body);
     }
 
     /// Takes a ReadyForQuery for the client. Returns whether it is withheld.
@@ -94,5 +129,6 @@ impl Completion {
     pub(super) fn connection_closed(&mut self, out: &mut Vec<u8>) {
         self.ready.release(Hold::Ddl, out);
         (self.maintenance, self.databases) = Default::default();
+        self.note_idle();
     }
 }

@@ -215,7 +215,10 @@ impl Session {
         let Poll::Ready(resumes) = self.commit.warnings.poll_confirmation(cx) else {
             return Ok(false);
         };
-        let resumes = self.shards.row_locks.resumes_input() || resumes;
+        let Poll::Ready(is_published) = self.completion.publication.poll(cx) else {
+            return Ok(false);
+        };
+        let resumes = self.shards.row_locks.resumes_input() || resumes || is_published;
         if !resumes && server.io.poll_readable(cx).is_pending() {
             return Ok(false);
         }
@@ -350,6 +353,7 @@ impl Session {
                     self.settings.add_traits(Flags::WRITES);
                     self.routing.note_write(true);
                 }
+                Box::pin(self.completion.publication.complete(&self.context, server)).await;
                 let messages = self.commit.respond(
                     &mut self.client,
                     &mut self.statements,

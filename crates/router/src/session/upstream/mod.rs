@@ -413,6 +413,7 @@ impl<'a> Forwarder<'a, '_> {
     /// Records the execution of a query string. Returns the string to execute instead, if any.
     fn note_statement(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         self.note_effects(text);
+        self.completion.note_statement(self.context, self.settings, &mut self.client.pacing, text);
         self.note_deferred_triggers(text, traits);
         // In the other cases, `lock_requests` and `placement` keep the history.
         if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {

@@ -1,0 +1,173 @@
+//! Changes of roles and sequences, which logical decoding omits, survive a failover once they are acknowledged.
+
+use synapsedb_dev::client::Server;
+use synapsedb_dev::{Cluster, eventually};
+
+use crate::NOTICED;
+use crate::not_replicated::{psql, superuser};
+use crate::orphans::bank::{Bank, deposit};
+
+/// Runs requests at the write endpoint, and kills the primary directly after the last response.
+/// Returns the write endpoint once another node is the primary.
+async fn fail_after(bank: &Bank, database: Option<&str>, requests: &[&str]) -> Server {
+    let old = bank.primary(bank.node(1)).await;
+    let router = bank.others(old)[0];
+    let endpoint = superuser(bank, bank.endpoint(router)).await;
+    let session = endpoint.in_database(database.unwrap_or(&endpoint.database)).session().await;
+    for request in requests {
+        session.rows(request).await.unwrap();
+    }
+    old.kill_agent();
+    old.kill_postgres();
+    bank.fail_over(old, router).await;
+    bank.primary(router).await;
+    endpoint
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_role_changes_survive_a_failover() {
+    let bank = Bank::start(3, |_| {}).await;
+    let roles = "create role staff; create role ann in role staff; create role bob;
+        create function dismiss(who text) returns void language plpgsql
+        as $$ begin execute format('drop role %I', who); end $$";
+    superuser(&bank, bank.endpoint(bank.node(1))).await.sql(roles).await;
+    bank.all_show("select pg_has_role('ann', 'staff', 'member')", &["t"]).await;
+    let exists = |name: &str| format!("select to_regrole('{name}') is not null");
+    for (database, requests, query, expected) in [
+        (
+            Some("postgres"),
+            &["revoke staff from ann"][..],
+            "select pg_has_role('ann', 'staff', 'member')".to_owned(),
+            "f",
+        ),
+        (None, &["begin", "create role eve", "commit and chain"], exists("eve"), "t"),
+        (None, &["select dismiss('bob')"], exists("bob"), "f"),
+    ] {
+        let endpoint = fail_after(&bank, database, requests).await;
+        assert_eq!(endpoint.value(&query).await, expected, "{requests:?}");
+        Cluster::start(&bank).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_in_an_additional_database_survive_a_failover() {
+    let bank = Bank::start(3, |_| {}).await;
+    let endpoint = superuser(&bank, bank.endpoint(bank.node(1))).await;
+    endpoint.sql("create database shop").await;
+    endpoint.in_database("shop").sql("create sequence invoice").await;
+    let requests = ["create role clerk", "select setval('invoice', 50000000)"];
+    let endpoint = fail_after(&bank, Some("shop"), &requests).await;
+    let kept = "select to_regrole('clerk'), nextval('invoice') > 50000000";
+    assert_eq!(endpoint.in_database("shop").value(kept).await, "clerk|t");
+    Cluster::start(&bank).await;
+    let endpoint = fail_after(&bank, None, &["revoke connect on database shop from public"]).await;
+    let privilege = "select has_database_privilege('clerk', 'shop', 'connect')";
+    eventually("the privilege is revoked", NOTICED, async || {
+        endpoint.shows(privilege, &["f"]).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_setval_of_a_global_transaction_survives_a_failover() {
+    let bank = Bank::start(3, |_| {}).await;
+    bank.endpoint(bank.node(1)).sql("create sequence entry").await;
+    bank.all_show("select is_called from entry", &["f"]).await;
+    let requests = [
+        "begin; set local synapsedb.commit_scope = majority",
+        &deposit(1, 1, 10),
+        "select setval('entry', 50000000)",
+        "commit",
+    ];
+    let endpoint = fail_after(&bank, None, &requests).await;
+    assert_eq!(endpoint.value("select nextval('entry') > 50000000").await, "t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_primary_continues_its_own_new_sequence_above_the_rows_of_the_failed_primary() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    // The lock keeps the agent of the primary from announcing its ranges.
+    let blocker = primary.agent_server().session().await;
+    blocker.rows("begin; lock synapsedb.sequence_taken in share mode").await.unwrap();
+    let (mut inserts, mut checks) = (Vec::new(), Vec::new());
+    for node in bank.others(primary) {
+        let table = format!("new_{}", node.number());
+        node.sql(&format!("create table {table} (id serial primary key)")).await;
+        bank.all_show(&format!("select count(*) from {table}"), &["0"]).await;
+        inserts.push(format!("insert into {table} default values"));
+        checks.push(format!("select nextval('{table}_id_seq') > max(id) from {table}"));
+    }
+    let endpoint = fail_after(&bank, None, &[&inserts.join(";")]).await;
+    assert_eq!(endpoint.rows(&checks.join(";")).await, ["t", "t"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_change_that_cannot_be_published_gets_a_warning() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = superuser(&bank, bank.endpoint(primary)).await;
+    assert_eq!(psql(&endpoint, "create role early"), "CREATE ROLE\n");
+    let text = psql(&endpoint, "begin; create role prepared; prepare transaction 'role'");
+    assert!(text.contains("WARNING:  the change of a role"), "{text}");
+    endpoint.sql("rollback prepared 'role'").await;
+    // An open transaction holds this lock once its DDL has referred to a new role.
+    let blocker = primary.session().await;
+    blocker.rows("select pg_advisory_lock(7305802114)").await.unwrap();
+    let text = psql(&endpoint, "create role late");
+    assert!(text.contains("WARNING:  the change of a role"), "{text}");
+    drop(blocker);
+    bank.all_show("select to_regrole('late')", &["late"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelined_requests_keep_their_order_while_changes_are_published() {
+    let bank = Bank::start(3, |_| {}).await;
+    let endpoint = superuser(&bank, bank.endpoint(bank.node(2))).await;
+    endpoint.sql("create sequence piped").await;
+    let session = endpoint.session().await;
+    let requests = (1..=10_i64).map(async |round| {
+        let client = &*session;
+        let set = client.query_one("select setval('piped', $1)", &[&(round * 10_000_000)]).await;
+        client.batch_execute(&format!("create role piped_{round}")).await.unwrap();
+        set.unwrap().get::<_, i64>(0) / 10_000_000
+    });
+    assert_eq!(futures_util::future::join_all(requests).await, Vec::from_iter(1..=10));
+    bank.all_show("select count(*) from pg_roles where rolname ~ '^piped_'", &["10"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_acknowledged_setval_survives_a_failover() {
+    let bank = Bank::start(3, |_| {}).await;
+    let sequences = "create sequence restored; create sequence seat maxvalue 400;
+        create sequence computed; create function advance(name text) returns bigint
+        language plpgsql as $$ begin return setval(name, 70000000); end $$";
+    bank.endpoint(bank.node(1)).sql(sequences).await;
+    bank.all_show("select is_called from computed", &["f"]).await;
+    for (request, query) in [
+        ("select pg_catalog.setval('public.restored', 50000000, true)", "'restored') > 50000000"),
+        ("select setval('seat', 300)", "'seat') > 300"),
+        ("select advance('computed')", "'computed') > 70000000"),
+    ] {
+        let endpoint = fail_after(&bank, None, &[request]).await;
+        assert_eq!(endpoint.value(&format!("select nextval({query}")).await, "t", "{request}");
+        Cluster::start(&bank).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_primary_continues_above_the_rows_of_an_unnoticed_overrun() {
+    let bank = Bank::start(3, |_| {}).await;
+    let tables = "create table loaded (id smallserial primary key);
+        create table falling (id smallint generated by default as identity (increment -1) primary key);
+        insert into loaded values (32767)";
+    bank.endpoint(bank.node(1)).sql(tables).await;
+    bank.all_show("select count(*) from loaded", &["1"]).await;
+    // The locks keep the agent from reading the sequences during the load.
+    let load = "alter sequence loaded_id_seq cache 1; alter sequence falling_id_seq cache 1;
+        insert into loaded select from generate_series(1, 9000);
+        insert into falling select from generate_series(1, 17000)";
+    let endpoint = fail_after(&bank, None, &[load]).await;
+    let next = "select nextval('loaded_id_seq') between 9001 and 20000, nextval('falling_id_seq') < -17000";
+    assert_eq!(endpoint.value(next).await, "t|t");
+}

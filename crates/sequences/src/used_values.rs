@@ -1,0 +1,49 @@
+//! Finds the values that a failed node has stored in rows, but has not announced: it may have overrun its range, or
+//! used a new sequence, since its agent's last check.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::sequence::ReservationKind;
+
+use super::allocator::{Allocator, ClusterView};
+use super::server::{Mark, MarkKey, Sequence};
+
+/// How long the search may delay the writes of a new primary.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Extends the reservations of the `failed` node to such values. `replicated` has the rows that these override.
+pub(super) async fn reserve(
+    allocator: &mut Allocator,
+    view: &ClusterView,
+    sequences: &[Sequence],
+    failed: NodeId,
+    replicated: &BTreeMap<MarkKey, Mark>,
+) -> Result<()> {
+    let (server, started) = (allocator.server().await?, Instant::now());
+    // Every owner of a distributed table draws from its own range, so the rows do not show the primary's position.
+    let mut sequences: Vec<_> =
+        sequences.iter().filter(|sequence| !sequence.local().is_distributed).collect();
+    // New tables are the most likely to have been loaded.
+    sequences.sort_by_key(|sequence| Reverse(sequence.oid));
+    for (searched, sequence) in sequences.iter().enumerate() {
+        if started.elapsed() > SEARCH_TIME_MAX {
+            let skipped = sequences.len() - searched;
+            tracing::warn!(skipped, "no time is left to compare all sequences with their columns");
+            break;
+        }
+        let Some(allocation) = view.allocation(sequence) else { continue };
+        let runs = allocation.others().filter(|other| other.kind == ReservationKind::Run);
+        let later = |a, b| if allocation.layout.is_past(a, b) { a } else { b };
+        let announced = runs.map(|run| run.upto).fold(sequence.used(), later);
+        if let Some(used) = server.last_value_in_use(sequence, announced).await? {
+            let key = MarkKey::of_run(sequence.name.clone(), failed);
+            let overridden = replicated.get(&key).copied();
+            allocator.received.insert(key, ((used, false), overridden));
+        }
+    }
+    Ok(())
+}
