@@ -1,5 +1,7 @@
 //! Clients that share a pool of one connection see only their own state, and do not starve each other.
 
+mod login_state;
+
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Exclusive;
 use synapsedb_dev::{Cluster, Shared, eventually};
@@ -40,6 +42,11 @@ impl Pool {
 
     async fn client(&self) -> Wire {
         Wire::login(&self.endpoint, &[]).await.0
+    }
+
+    /// The same role and database without the router.
+    fn direct(&self) -> Server {
+        Server { port: self.cluster.node(1).server().port, ..self.endpoint.clone() }
     }
 }
 

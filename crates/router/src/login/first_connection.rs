@@ -21,6 +21,7 @@ use crate::servers::connect_error::ConnectError;
 use crate::servers::connection::{self, Connection, NewConnection, QueryError};
 use crate::servers::dial::Address;
 use crate::servers::pool::CheckoutError;
+use crate::servers::role_defaults;
 use crate::servers::session_entry::{Route, draining};
 use crate::servers::session_state::{IS_IN_TEMPORARY_SCHEMA, TEMPORARY_SCHEMA};
 use crate::servers::settings::Settings;
@@ -37,6 +38,8 @@ pub(crate) struct ConnectionRequest<'a> {
     pub(crate) known: bool,
     /// It requests a replication session.
     pub(crate) replicates: bool,
+    /// The database may have a login event trigger, which must fire exactly once for the client.
+    pub(crate) has_login_trigger: bool,
 }
 
 impl ConnectionRequest<'_> {
@@ -57,7 +60,8 @@ pub(crate) async fn find(
     wish: ConnectionRequest<'_>,
 ) -> Result<(Rc<Baseline>, Greeting), Refusal> {
     let pooled = !wish.keeps(account);
-    if pooled
+    let expects_pool = pooled && !wish.has_login_trigger;
+    if expects_pool
         && wish.known
         && let Some(baseline) = account.baseline(parameters)
     {
@@ -65,7 +69,7 @@ pub(crate) async fn find(
     }
     let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
     // A pooled session is routed to its requested node per transaction.
-    let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
+    let mut place = if expects_pool { (Route::at(wish.endpoint).to, None) } else { kept };
     if place.0 == Endpoint::Write && is_logical_replication(parameters) {
         let refuse = |why| refusal(routes, wish, Endpoint::Write, ConnectFailure::Nobody(why));
         let node = slots::claim(routes).await.map_err(refuse)?;
@@ -91,6 +95,8 @@ pub(crate) async fn find(
         statement_timeout_ms: initial.statement_timeout_ms,
         settings: Rc::clone(&server.startup),
         reported: Rc::clone(&server.reported),
+        initial: initial.values,
+        defaults: server.defaults.clone(),
         notices,
         dedicated,
     });
@@ -119,6 +125,8 @@ struct InitialState {
     /// Why the session cannot share connections.
     dedicated: Option<&'static str>,
     statement_timeout_ms: u64,
+    /// See [`Baseline::initial`].
+    values: Rc<Settings>,
 }
 
 /// Opens a connection with this packet to a node of this kind, or to this specific node.
@@ -186,6 +194,10 @@ async fn understand(
 ) -> Result<InitialState, QueryError> {
     let parts = [("is_in_temporary_schema", IS_IN_TEMPORARY_SCHEMA)];
     let (mut settings, mut initial) = (custom(parameters), InitialState::default());
+    if server.has_login_trigger {
+        initial.dedicated = Some("a login event trigger");
+        return Ok(initial);
+    }
     let rows = match server.ask(&quote::fill(include_str!("first_connection.sql"), &parts)).await {
         Ok(rows) => rows,
         Err(QueryError::Refused(_)) => {
@@ -194,6 +206,8 @@ async fn understand(
         }
         Err(broken @ QueryError::Broken(_)) => return Err(broken),
     };
+    let mut values =
+        Settings::from_iter(server.initial_role.clone().map(|role| ("role".to_owned(), role)));
     for row in rows {
         let [Some(name), Some(value), Some(context), Some(source), is_temporary] = &row[..] else {
             continue;
@@ -208,8 +222,12 @@ async fn understand(
         }
         if source == "client" {
             settings.insert(name.clone(), value.clone());
+        } else if !value.contains(char::REPLACEMENT_CHARACTER) {
+            values.insert(name.clone(), value.clone());
         }
     }
+    initial.values = routes.servers.settings.intern(values);
+    role_defaults::read(server, &routes.servers).await?;
     server.startup = routes.servers.settings.intern(settings);
     server.applied = Rc::clone(&server.startup);
     Ok(initial)

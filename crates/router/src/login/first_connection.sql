@@ -1,4 +1,4 @@
--- The settings of the startup packet, and statement_timeout from any source.
+-- The settings of the startup packet, and those that a startup packet could set.
 select name, setting, context, source, {is_in_temporary_schema}
 from pg_catalog.pg_settings
-where source operator(pg_catalog.=) 'client' or name operator(pg_catalog.=) 'statement_timeout'
+where source operator(pg_catalog.=) 'client' or context operator(pg_catalog.=) any ('{user,superuser}')

@@ -49,6 +49,9 @@ pub(crate) struct Role {
     /// It is the bootstrap superuser or the agent's role, which are not replicated.
     #[serde(default)]
     pub(crate) is_local: bool,
+    /// The database may have a login event trigger. The server clears this flag at the first login without one.
+    #[serde(default)]
+    pub(crate) has_login_trigger: bool,
 }
 
 impl Role {
@@ -168,6 +171,7 @@ impl Catalog {
             role_digest: row.get(10),
             database_digest: row.get(11),
             is_local: row.get(12),
+            has_login_trigger: row.get(13),
         }))
     }
 

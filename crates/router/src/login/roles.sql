@@ -21,7 +21,9 @@ select case when r.rolvaliduntil < pg_catalog.now() then null else r.rolpassword
        row(r.rolsuper, r.rolcreaterole, r.rolcreatedb, r.rolreplication, r.rolbypassrls, memberships.inherited,
            settings.general)::text as role_digest,
        case when d.oid is not null then coalesce(settings.in_database, '') end as database_digest,
-       r.oid = 10 or r.rolname = session_user as is_local
+       r.oid = 10 or r.rolname = session_user as is_local,
+       -- PostgreSQL 17 added this column.
+       coalesce((pg_catalog.to_jsonb(d) ->> 'dathasloginevt')::boolean, false) as has_login_trigger
 from pg_catalog.pg_authid as r
 left join pg_catalog.pg_database as d on d.datname = $2
 cross join lateral (

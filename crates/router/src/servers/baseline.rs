@@ -15,7 +15,7 @@ use super::settings::{APPLICATION, Interner, Settings};
 pub(crate) type Parameters = Vec<(String, String)>;
 
 /// The effect of a startup packet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Baseline {
     /// The packet's parameters.
     pub(crate) parameters: Parameters,
@@ -24,6 +24,10 @@ pub(crate) struct Baseline {
     pub(crate) statement_timeout_ms: u64,
     /// The settings that the parameters set, as interpreted by the server.
     pub(crate) settings: Rc<Settings>,
+    /// The initial values of the other parameters that a session can change; empty if they are unknown.
+    pub(crate) initial: Rc<Settings>,
+    /// See [`Connection::defaults`](super::connection::Connection::defaults).
+    pub(crate) defaults: Option<Rc<Settings>>,
     /// What the server reports to such a session.
     pub(crate) reported: Rc<Settings>,
     /// The NoticeResponses that the server sends at the start of such a session, unmodified.
@@ -85,6 +89,8 @@ impl Baseline {
             parameters,
             statement_timeout_ms: 0,
             settings: interner.intern(settings),
+            initial: Rc::default(),
+            defaults: None,
             reported: Rc::default(),
             notices: Vec::new(),
             dedicated: None,

@@ -50,9 +50,11 @@ pub(crate) struct Connection {
     pub(crate) packet: Packet,
     pub(crate) usage: Usage,
     /// The initial value of the parameter `role`, if it is known.
-    pub(super) initial_role: Option<String>,
+    pub(crate) initial_role: Option<String>,
     /// An event trigger may have created state at login, which a reset would remove.
-    pub(super) has_login_trigger: bool,
+    pub(crate) has_login_trigger: bool,
+    /// The settings of its role and database when it was opened, if they are known.
+    pub(crate) defaults: Option<Rc<Settings>>,
     /// The settings from its startup packet, which RESET restores.
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
@@ -502,6 +504,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         usage: Usage::default(),
         initial_role: None,
         has_login_trigger: false,
+        defaults: None,
         startup: Rc::clone(&none),
         applied: none,
         guarded: false,

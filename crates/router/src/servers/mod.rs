@@ -44,6 +44,7 @@ pub(crate) mod pending_responses;
 pub(crate) mod pool;
 pub(crate) mod prepared;
 pub(crate) mod queue;
+pub(crate) mod role_defaults;
 pub(crate) mod sequence_state;
 pub(crate) mod session_entry;
 pub(crate) mod session_state;

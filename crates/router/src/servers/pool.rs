@@ -17,6 +17,7 @@ use super::dial::Address;
 use super::isolation::Claim;
 use super::lock_waits;
 use super::queue::{Queue, Waiter};
+use super::role_defaults;
 use super::settings::Settings;
 use super::shared_listener::SharedListener;
 use super::slots::Slots;
@@ -391,13 +392,11 @@ impl Pool {
         self.connecting.borrow_mut().push(Rc::clone(&baseline));
         let (pool, events, slot) = (Rc::clone(self), Rc::clone(&servers.events), self.slots.add());
         events.spawn(async move {
-            let opened =
-                connection::open_for(&account, &pool.address, &baseline.parameters, &servers).await;
+            let opened = pool.open(&account, &baseline, &servers).await;
             remove_first(&mut pool.connecting.borrow_mut(), |other| Rc::ptr_eq(other, &baseline));
             match opened {
-                Ok(opened) => {
+                Ok(mut server) => {
                     servers.reached(pool.address.node);
-                    let mut server = opened.server;
                     server.slot = Some(slot);
                     server.reported = servers.settings.intern(Settings::clone(&server.reported));
                     server.reported_first = Rc::clone(&server.reported);
@@ -425,6 +424,20 @@ impl Pool {
                 }
             }
         });
+    }
+
+    async fn open(
+        &self,
+        account: &Account,
+        baseline: &Baseline,
+        servers: &Servers,
+    ) -> Result<Connection, ConnectError> {
+        let opened = connection::open_for(account, &self.address, &baseline.parameters, servers);
+        let mut server = opened.await?.server;
+        role_defaults::read(&mut server, servers).await.map_err(|error| {
+            ConnectError::Unreachable { address: self.address.tcp.clone(), why: error.to_string() }
+        })?;
+        Ok(server)
     }
 
     /// Reports a failed attempt to the clients that it concerns, unless they can wait for other connections.

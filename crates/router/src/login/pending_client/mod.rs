@@ -179,7 +179,8 @@ impl PendingClient {
         let slot = counts.enter(&worker.config(), Some(role), user, database, slot);
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
         let parameters = self.with_defaults(startup, database, Some(role));
-        if account.is_held() && account.baseline(&parameters).is_none() {
+        if account.is_held() && (role.has_login_trigger || account.baseline(&parameters).is_none())
+        {
             permission::wait_for_resume(&worker, &account).await?;
         }
         let wish = first_connection::ConnectionRequest {
@@ -187,6 +188,7 @@ impl PendingClient {
             startup_settings: &startup.settings,
             known: lookup.roles().all(|role| role.may_login && role.may_connect),
             replicates: startup.replicates(),
+            has_login_trigger: role.has_login_trigger,
         };
         let (baseline, greeting) =
             first_connection::find(&worker.routes, &account, &parameters, wish).await?;

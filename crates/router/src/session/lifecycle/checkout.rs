@@ -20,6 +20,7 @@ use crate::servers::session_entry::{
     Activity, EndRequest, Route, SessionEntry, Termination, canceled, draining, killed,
 };
 use crate::servers::session_state;
+use crate::servers::settings::Settings;
 use crate::servers::traffic::Flow;
 use crate::session::commit::scope::ScopeState;
 use crate::session::routing::{prepared_transaction, router_settings};
@@ -80,8 +81,25 @@ impl Session {
     /// Whether the session can use a connection as it is.
     fn is_configured(&self, claim: &Claim, server: &Connection) -> bool {
         server.is_as(&claim.wanted, claim.guarded)
+            && claim.baseline.values_missing_on(server).is_empty()
             && !claim.needs_reset(server)
             && !self.sequences.must_discard(&self.context, &self.settings, server)
+    }
+
+    /// Extends the session's startup packet if a connection has other role or database settings than the session began
+    /// with. Returns whether it did, in which case the session needs another connection.
+    fn keeps_initial_values(&mut self, server: &Connection) -> bool {
+        let missing = self.context.baseline.values_missing_on(server);
+        if missing.is_empty() {
+            return false;
+        }
+        let worker = &self.context.worker;
+        let baseline = self.context.baseline.with_parameters(&missing, &worker.servers.settings);
+        let mut wanted = Settings::clone(&baseline.settings);
+        wanted.extend(Settings::clone(self.settings.wanted()));
+        self.settings.set_wanted(worker, wanted);
+        self.context.baseline = baseline;
+        true
     }
 
     /// Obtains a connection from `source`, if there is one, and otherwise takes the slow path.
@@ -115,6 +133,10 @@ impl Session {
         self.context.entry.asked.set(Some(since));
         match self.idle_or_next(&pool, idle).await {
             Ok(server) if self.may_serve(endpoint, server.node()) => {
+                if self.keeps_initial_values(&server) {
+                    pool.give_back(server);
+                    return Ok(None);
+                }
                 self.waited(since);
                 if self.is_configured(&self.claim(), &server) {
                     return Ok(Some(self.begin_checkout(server, pool)));
@@ -244,9 +266,18 @@ impl Session {
                     (address.tcp.clone(), "the node does not accept writes".to_owned());
                 return Err(CheckoutError::Connect(ConnectError::Unreachable { address, why }));
             }
+            if !self.context.baseline.values_missing_on(&server).is_empty() {
+                return Ok((server, pool));
+            }
             self.restore(server, &pool).await.map(|server| (server, pool))
         });
-        let got = got.await;
+        let got = match got.await {
+            Ok((server, pool)) if self.keeps_initial_values(&server) => {
+                pool.give_back(server);
+                return Box::pin(self.check_out_slow()).await;
+            }
+            got => got,
+        };
         self.routing.reading.excused &= got.is_ok();
         if std::mem::take(&mut self.routing.reading.finishes_prepared) && got.is_ok() {
             // A pipelined write must not pass a switchover's pause on this connection.

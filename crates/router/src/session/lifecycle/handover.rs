@@ -53,6 +53,10 @@ pub(crate) struct HandoverState {
     role_oid: Option<u32>,
     #[serde(default)]
     statement_timeout_ms: u64,
+    #[serde(default)]
+    initial: Settings,
+    #[serde(default)]
+    defaults: Option<Settings>,
 }
 
 impl Session {
@@ -82,6 +86,8 @@ impl Session {
             keys: self.context.account.keys().context("the role has not authenticated")?.to_bytes(),
             parameters: self.context.baseline.parameters.clone(),
             statement_timeout_ms: self.context.baseline.statement_timeout_ms,
+            initial: Settings::clone(&self.context.baseline.initial),
+            defaults: self.context.baseline.defaults.as_deref().cloned(),
             first_settings: Settings::clone(&self.context.baseline.settings),
             first_reported: Settings::clone(&self.context.baseline.reported),
             first_own: self.routing.startup_settings.iter().cloned().map(named).collect(),
@@ -124,6 +130,8 @@ impl Session {
             statement_timeout_ms: packed.statement_timeout_ms,
             parameters: packed.parameters,
             settings: servers.settings.intern(packed.first_settings),
+            initial: servers.settings.intern(packed.initial),
+            defaults: packed.defaults.map(|defaults| servers.settings.intern(defaults)),
             reported: servers.settings.intern(packed.first_reported),
             notices: Vec::new(),
             dedicated: None,
