@@ -1,6 +1,7 @@
 //! Clients that share a pool of one connection see only their own state, and do not starve each other.
 
 mod login_state;
+mod prepared;
 
 use synapsedb_dev::client::Server;
 use synapsedb_dev::shared::Exclusive;

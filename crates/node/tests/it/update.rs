@@ -168,6 +168,30 @@ async fn clients_keep_their_sessions_while_all_agents_are_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn statements_and_initial_settings_survive_the_replacement_of_the_agents() {
+    let supervised = Supervised::start(|_| {}).await;
+    let endpoint = supervised.cluster.write_endpoint();
+    let (client, connection) = tokio_postgres::connect(&endpoint.url(), NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute("set timezone = 'Asia/Tokyo'").await.unwrap();
+    let epoch = "select extract(epoch from timestamptz '1970-01-02')::int";
+    let epoch = client.prepare(epoch).await.unwrap();
+    let values = client.prepare("select v from kept").await.unwrap();
+    client.batch_execute("set timezone = 'UTC'").await.unwrap();
+    supervised.beside(&["update", "run"], async || {}).await;
+    endpoint.sql("alter table kept alter v type real").await;
+    endpoint.sql("alter role synapsedb set lock_timeout = '7min'").await;
+    let error = client.query(&values, &[]).await.unwrap_err();
+    assert_eq!(error.code().map(|code| code.code()), Some("0A000"), "{error:?}");
+    assert_eq!(client.query_one(&epoch, &[]).await.unwrap().get::<_, i32>(0), 54000);
+    // A login makes every router replace its connections.
+    for _ in 0..20 {
+        endpoint.session().await;
+    }
+    assert_eq!(client.query_one("show lock_timeout", &[]).await.unwrap().get::<_, &str>(0), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_primary_that_lags_is_drained_before_its_restart() {
     let supervised = Supervised::start(|_| {}).await;
     let cluster = &supervised.cluster;

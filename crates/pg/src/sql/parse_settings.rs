@@ -7,7 +7,7 @@
 use super::lexer::{Kind, Lexer, is_any};
 
 /// The settings, by their `pg_settings` names, that affect the interpretation of literals.
-const LITERALS: [&str; 11] = [
+pub const LITERALS: [&str; 11] = [
     "DateStyle",
     "IntervalStyle",
     "TimeZone",
@@ -66,6 +66,36 @@ pub fn change(text: &[u8]) -> Change {
     told.max().unwrap_or(Change::Nothing)
 }
 
+/// Whether the meaning of a statement may depend on the [`LITERALS`].
+pub fn depends_on_literal_settings(text: &[u8]) -> bool {
+    let (mut tokens, mut previous) = (Lexer::new(text), &b""[..]);
+    let depends = tokens.any(|token| {
+        let piece = &text[token.start..token.end];
+        let pair = [std::mem::replace(&mut previous, piece), piece];
+        match token.kind {
+            Kind::String => may_be_contextual(piece),
+            Kind::EscapedString => piece.contains(&b'\\') || may_be_contextual(piece),
+            // `transform_null_equals` applies to this comparison.
+            Kind::Word | Kind::Symbol(_) => {
+                pair.contains(&&b"="[..]) && pair.iter().any(|it| is_any(it, &["null"]))
+            }
+            Kind::Quoted | Kind::Escaped | Kind::Number => false,
+        }
+    });
+    depends || tokens.has_backslash || !text.is_ascii()
+}
+
+/// Whether a string constant can be a date, a time, an interval of several fields, money, or an array with NULL.
+fn may_be_contextual(string: &[u8]) -> bool {
+    let numbers = string.split(|it| !it.is_ascii_digit()).filter(|it| !it.is_empty());
+    let mut words = string.split(|it| !it.is_ascii_alphabetic());
+    let is_currency = |word: &[u8]| word.len() <= 3 && !is_any(word, &["day"]);
+    let count = numbers.count();
+    count > 1
+        || count == 1 && words.clone().all(is_currency)
+        || words.any(|it| is_any(it, &["today", "tomorrow", "yesterday", "null"]))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -97,10 +127,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_some_literals_depend_on_settings() {
+        for literal in ["'1/2/24'", "$$20240102$$", "'Today'", "'-1 2:03'", "'$5'", "'{null}'"] {
+            assert!(depends_on_literal_settings(literal.as_bytes()), "{literal}");
+        }
+        for text in ["select 'a\\b'", "select 'é'", "select a = NULL"] {
+            assert!(depends_on_literal_settings(text.as_bytes()), "{text}");
+        }
+        let plain = "select 'paid', $1 + interval '1 day', 20240102 where a is null -- '1/2/24'";
+        assert!(!depends_on_literal_settings(plain.as_bytes()));
+    }
+
     proptest! {
         #[test]
         fn arbitrary_input_does_not_panic(text in "[a-z'\"$ E\\\\]{0,20}") {
             change(text.as_bytes());
+            depends_on_literal_settings(text.as_bytes());
         }
     }
 }

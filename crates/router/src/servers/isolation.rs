@@ -3,6 +3,7 @@
 //! A connection passes to another client without a reset only if both have the same settings, and everything that has
 //! run since the last reset is known to leave no state.
 
+use std::cell::OnceCell;
 use std::rc::{Rc, Weak};
 
 use super::baseline::Baseline;
@@ -37,6 +38,7 @@ pub(crate) struct Usage {
     pub(crate) has_temporary_objects: bool,
     /// The request with which DISCARD PLANS was last sent.
     pub(crate) discarding_request: Option<u64>,
+    tenure: OnceCell<Rc<()>>,
 }
 
 /// A client's requirements for a pooled connection.
@@ -66,6 +68,11 @@ impl Usage {
     pub(crate) fn note_temporary_object(&mut self) {
         self.has_inherited_plans |=
             !std::mem::replace(&mut self.has_temporary_objects, true) && !self.is_unused();
+    }
+
+    /// Identifies the period since the connection passed to its client.
+    pub(crate) fn tenure(&self) -> Weak<()> {
+        Rc::downgrade(self.tenure.get_or_init(Rc::default))
     }
 
     pub(crate) fn is_unused(&self) -> bool {
@@ -131,6 +138,7 @@ impl Claim {
         }
         let usage = &mut server.usage;
         assert!(usage.leftover == Leftover::None, "the connection has another client's state");
+        usage.tenure.take();
         match usage.client.replace(self.client.clone()) {
             Some(_) => usage.has_inherited_plans = true,
             None => usage.routines_version = self.routines_version,

@@ -404,6 +404,11 @@ impl ResponseForwarder<'_> {
                 server.expected.marked();
                 true
             }
+            backend::DATA_ROW
+                if self.statements.takes_saved_settings(&self.context.worker.statements, body) =>
+            {
+                true
+            }
             backend::DATA_ROW if self.completion.maintenance.takes_row(body) => true,
             backend::DATA_ROW if self.shards.awaits_plan() => {
                 self.shards.note_plan_row(body);
@@ -444,6 +449,7 @@ impl ResponseForwarder<'_> {
         }
         match body {
             b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => self.all_dropped(server),
+            b"DISCARD PLANS\0" => self.statements.discard_literals(self.context),
             b"DEALLOCATE\0" => self.statements.named.deallocated(),
             _ => {}
         }

@@ -19,6 +19,7 @@ use crate::servers::settings::Settings;
 use crate::session::routing::router_settings::facts;
 use crate::session::routing::startup_settings;
 use crate::session::settings::parameters::ReportedParameters;
+use crate::session::statements::handover::StatementOrigin;
 use crate::session::statements::shared::StatementInfo;
 use crate::session::worker::Worker;
 use crate::session::{pid, statements};
@@ -57,6 +58,8 @@ pub(crate) struct HandoverState {
     initial: Settings,
     #[serde(default)]
     defaults: Option<Settings>,
+    #[serde(default)]
+    statement_origins: Vec<StatementOrigin>,
 }
 
 impl Session {
@@ -88,6 +91,7 @@ impl Session {
             statement_timeout_ms: self.context.baseline.statement_timeout_ms,
             initial: Settings::clone(&self.context.baseline.initial),
             defaults: self.context.baseline.defaults.as_deref().cloned(),
+            statement_origins: self.statements.origins(&self.context),
             first_settings: Settings::clone(&self.context.baseline.settings),
             first_reported: Settings::clone(&self.context.baseline.reported),
             first_own: self.routing.startup_settings.iter().cloned().map(named).collect(),
@@ -157,6 +161,7 @@ impl Session {
         for (name, body) in &packed.prepared {
             let statement = session.settings.parse_state.statement(
                 &session.context.worker.statements,
+                None,
                 body,
                 || facts(statements::text(body)),
             );
@@ -164,6 +169,9 @@ impl Session {
             session.statements.named.done();
         }
         session.statements.named.settle();
+        for origin in packed.statement_origins {
+            session.statements.restore_origin(&session.context, origin);
+        }
         let StatementInfo { traits, own, .. } = facts(statements::text(&packed.unnamed));
         session.statements.unnamed.parse(&packed.unnamed, || traits);
         session.statements.unnamed.is_own(own, None);

@@ -40,7 +40,7 @@ impl ClientSettings {
         let SessionContext { worker, baseline, .. } = context;
         Self {
             wanted: Rc::clone(&baseline.settings),
-            parse_state: ParseState::new(&worker.statements, &baseline.settings),
+            parse_state: ParseState::new(&worker.statements, baseline),
             reported: ReportedParameters::new(Rc::clone(&baseline.reported)),
             custom: CustomSettings::default(),
             effects: SessionEffects::new(context),

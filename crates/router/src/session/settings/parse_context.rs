@@ -7,6 +7,7 @@ use synapsedb_pg::sql::parse_settings::{self, Change};
 use synapsedb_pg::sql::traits::Flags;
 
 use crate::servers::account::Account;
+use crate::servers::baseline::Baseline;
 use crate::servers::connection::Connection;
 use crate::servers::settings::Settings;
 use crate::session::statements::named::ClientStatements;
@@ -23,6 +24,10 @@ pub(crate) struct ParseState {
     session: Rc<ParseContext>,
     /// The changes of the current transaction.
     local: Option<LocalChange>,
+    /// They may affect how literals are read.
+    changes_literals: bool,
+    /// The values of the parameters that a context omits.
+    initial: Rc<Settings>,
 }
 
 /// A transaction's change to the parse context.
@@ -41,8 +46,14 @@ fn decisive(settings: &Settings) -> Settings {
 }
 
 impl ParseState {
-    pub(crate) fn new(statements: &Statements, settings: &Settings) -> Self {
-        Self { session: statements.meaning(decisive(settings)), local: None }
+    pub(crate) fn new(statements: &Statements, baseline: &Baseline) -> Self {
+        let session = statements.meaning(decisive(&baseline.settings));
+        Self {
+            session,
+            local: None,
+            changes_literals: false,
+            initial: Rc::clone(&baseline.initial),
+        }
     }
 
     /// Adopts the session's new settings.
@@ -52,12 +63,12 @@ impl ParseState {
 
     /// Discards the changes of the transaction that has ended.
     pub(crate) fn end_transaction(&mut self) {
-        self.local = None;
+        (self.local, self.changes_literals) = (None, false);
     }
 
     /// Stored code may have changed the context.
     pub(crate) fn note_unknown_change(&mut self) {
-        self.local = Some(LocalChange::Unknown);
+        (self.local, self.changes_literals) = (Some(LocalChange::Unknown), true);
     }
 
     /// Records a statement that may change how later statements are parsed.
@@ -77,6 +88,7 @@ impl ParseState {
             true => Change::Literals,
             false => parse_settings::change(text),
         };
+        self.changes_literals |= sets && change == Change::Literals;
         let is_known = !returns
             && !seen.has(Flags::SETS_UNNAMED.with(Flags::CALLS))
             && text.len() <= TEXT_BYTES_MAX;
@@ -98,9 +110,10 @@ impl ParseState {
         };
     }
 
-    /// The context in which statements are parsed now; `None` if it is unknown.
-    fn current(&self) -> Option<&Rc<ParseContext>> {
+    /// The context in which statements are parsed now; `None` if it is unknown, or includes temporary objects.
+    fn current(&self, server: Option<&Connection>) -> Option<&Rc<ParseContext>> {
         match &self.local {
+            _ if server.is_some_and(|server| server.usage.has_temporary_objects) => None,
             None => Some(&self.session),
             Some(LocalChange::Known(known)) => Some(known),
             Some(LocalChange::Unknown) => None,
@@ -111,18 +124,47 @@ impl ParseState {
     pub(crate) fn statement(
         &self,
         statements: &Statements,
+        server: Option<&Connection>,
         body: &[u8],
         facts: impl FnOnce() -> StatementInfo,
     ) -> Rc<Statement> {
-        match self.current() {
+        let statement = match self.current(server) {
             Some(meaning) => statements.intern(meaning, body, facts),
             None => statements.of_one(body, facts()),
+        };
+        if let Some(server) = server
+            && self.changes_literals
+            && statement.has_contextual_literals()
+        {
+            // Only the server knows the current settings.
+            let preserved = statements.again(&statement, None, None);
+            preserved.literals.preserve_on(server);
+            return preserved;
         }
+        statement.literals.note_context(&self.session);
+        statement
+    }
+
+    /// Whether the current settings may give the literals of a statement other values than they had originally.
+    fn misreads_literals(&self, statement: &Statement) -> bool {
+        let differs = |original: Rc<ParseContext>| {
+            !Rc::ptr_eq(&original, &self.session)
+                && parse_settings::LITERALS.into_iter().any(|name| {
+                    let initial = self.initial.get(name);
+                    original.settings.get(name).or(initial)
+                        != self.session.settings.get(name).or(initial)
+                })
+        };
+        (self.changes_literals || statement.literals.context().is_none_or(differs))
+            && statement.has_contextual_literals()
     }
 
     /// Whether a statement was prepared in the current context.
     pub(crate) fn is_current(&self, statement: &Statement, server: &Connection) -> bool {
-        match (self.current(), &statement.meaning) {
+        if self.misreads_literals(statement) {
+            return statement.literals.are_preserved_on(server);
+        }
+        match (self.current(Some(server)), &statement.meaning) {
             (Some(now), Some(then)) => Rc::ptr_eq(now, then),
             // It keeps its meaning on a server that has it.
             (None, _) => server.prepared.is_known(statement.id),
@@ -145,7 +187,15 @@ impl ParseState {
             return statement;
         }
         let typed = statement.typed_body(account);
-        let meant = statements.again(&statement, typed.as_deref(), self.current());
+        let is_preserved = self.misreads_literals(&statement);
+        let context = self.current(Some(server)).filter(|_| !is_preserved);
+        let meant = statements.again(&statement, typed.as_deref(), context);
+        if is_preserved {
+            meant.literals.preserve_on(server);
+            statement.literals.context().inspect(|original| meant.literals.note_context(original));
+        } else {
+            meant.literals.note_context(&self.session);
+        }
         prepared.stands_for(name, Rc::clone(&meant));
         meant
     }

@@ -1,6 +1,8 @@
 //! A session's prepared statements, and the hidden statements that precede a client's statement.
 
+pub(super) mod handover;
 mod inherited_plans;
+mod literals;
 pub(super) mod named;
 mod preamble;
 mod prepare;

@@ -71,15 +71,12 @@ impl Forwarder<'_, '_> {
 
     /// Prepares a statement that the server lacks, before the current message.
     pub(crate) fn ensure(&mut self, statement: &Rc<Statement>) {
-        if self.prepare(statement) {
-            self.server.expected.injected(Some(statement.id));
-        }
+        self.prepare(statement);
     }
 
     /// Like [`ensure`](Self::ensure) for a statement of the client.
     pub(crate) fn ensure_named(&mut self, statement: &Statement) {
         if self.prepare(statement) {
-            self.server.expected.injected(Some(statement.id));
             self.request_signature(statement);
         }
     }
@@ -87,7 +84,6 @@ impl Forwarder<'_, '_> {
     /// Like [`ensure`](Self::ensure) before a Query, which must run even if the Parse fails.
     pub(crate) fn ensure_for_query(&mut self, statement: &Rc<Statement>) {
         if self.prepare(statement) {
-            self.server.expected.injected(Some(statement.id));
             self.hidden_sync();
         }
     }
@@ -114,7 +110,12 @@ impl Forwarder<'_, '_> {
     /// Prepares a statement again, with the parameter types that the server inferred the first time.
     pub(super) fn prepare(&mut self, statement: &Statement) -> bool {
         let account = &self.context.account;
-        self.prepare_with(statement, || statement.typed_body(account))
+        let is_sent = self.prepare_with(statement, || statement.typed_body(account));
+        if is_sent {
+            self.server.expected.injected(Some(statement.id));
+            self.restore_current_settings(statement);
+        }
+        is_sent
     }
 
     /// Inserts a Parse before the current message unless the server has the statement, and a Close for any evicted
@@ -130,6 +131,7 @@ impl Forwarder<'_, '_> {
             return false;
         }
         self.server.prepared.send(statement.id, request, need);
+        self.apply_original_settings(statement);
         let out = self.splice.output_at(self.at);
         if need == PrepareAction::CloseAndParse {
             put_message(out, b'C', &[b"S", &statement.name, b"\0"]);

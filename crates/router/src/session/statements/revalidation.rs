@@ -13,7 +13,7 @@ use super::shared::Statement;
 use super::signature::Signature;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{error_field, put_message, second_text, split_text};
 
 /// A statement that never exists. Its Describe aborts the transaction, as the server's own error would.
@@ -47,7 +47,11 @@ impl SessionStatements {
             b't' => body.clone_into(&mut state.parameters),
             b'T' | b'n' => {
                 server.expected.described();
-                state.latest = Rc::new(Signature::new(&state.parameters, body));
+                state.latest = Rc::new(Signature::new(
+                    &state.parameters,
+                    body,
+                    server.server_start.as_deref(),
+                ));
                 if let Some(statement) = self.named.values().find(|it| it.id == id) {
                     statement.note_signature(&context.account, &state.latest);
                 }
@@ -62,7 +66,7 @@ impl Forwarder<'_, '_> {
     /// Has the server describe a statement immediately after its Parse, unless its signature is known.
     pub(super) fn request_signature(&mut self, statement: &Statement) {
         // A temporary table can give the statement other types than it has for the clients that share it.
-        if !self.server.usage.has_temporary_objects
+        if (statement.meaning.is_none() || !self.server.usage.has_temporary_objects)
             && statement.own.is_none()
             && !statement.traits.has(Flags::UTILITY)
             && statement.signature(&self.context.account).is_none()
@@ -106,7 +110,7 @@ impl Forwarder<'_, '_> {
             }
             false => statement.signature(&self.context.account)?,
         };
-        if actual.columns == expected.columns {
+        if expected.has_result_type_of(&actual) {
             return None;
         }
         original.stale.set(true);
@@ -114,8 +118,21 @@ impl Forwarder<'_, '_> {
         Some(self.reject(&statement, length))
     }
 
+    /// Has the server check the result type of a statement whose Bind is about to use a rewritten text.
+    pub(crate) fn revalidate_rewritten(&mut self, name: &[u8], statement: Rc<Statement>) {
+        if statement.signature(&self.context.account).is_none_or(|it| it.columns.is_empty()) {
+            return;
+        }
+        let statement = self.resolve(name, statement);
+        self.ensure_named(&statement);
+        // The CloseComplete separates the description from the responses to the client's messages.
+        put_message(self.splice.output_at(self.at), b'C', &[b"S", NOBODY, b"\0"]);
+        self.server.expected.answer();
+        self.describe(&statement);
+        self.statements.named.note_used(statement);
+    }
+
     fn await_description(&mut self, statement: &Statement, original: Rc<Statement>) -> Step {
-        self.server.expected.injected(Some(statement.id));
         self.describe(statement);
         put_message(self.splice.output(), b'H', &[]);
         self.server.expected.hold_client();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
+use super::literals::Literals;
 use super::signature::Signature;
 use crate::route::schema_version::SchemaVersion;
 use crate::servers::account::Account;
@@ -32,6 +33,7 @@ pub(crate) struct Statement {
     pub(crate) body: Rc<[u8]>,
     /// The settings with which it is parsed; `None` if it must not be shared.
     pub(crate) meaning: Option<Rc<ParseContext>>,
+    pub(crate) literals: Literals,
     /// It is about a setting of the router's own.
     pub(crate) own: Option<OwnStatement>,
     /// What the text may do ([`synapsedb_pg::sql::Traits`]).
@@ -172,6 +174,7 @@ impl Statements {
             body: sent.map_or_else(|| Rc::clone(&said), Into::into),
             said,
             meaning: meaning.cloned(),
+            literals: Literals::default(),
             own,
             traits,
             classification: RefCell::default(),

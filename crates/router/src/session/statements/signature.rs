@@ -1,31 +1,62 @@
 //! The parameter and result types of a prepared statement, which PostgreSQL fixes when it is prepared. No I/O.
 
+use std::cell::RefCell;
+
+use serde::{Deserialize, Serialize};
+
 use crate::wire::messages::split_text;
 
 /// Higher OIDs can differ between nodes.
 const BUILT_IN_OID_MAX: u32 = 9999;
+/// The number of servers whose OIDs a signature retains.
+const SERVERS_MAX: usize = 16;
 
 /// A server's description of a statement.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Signature {
     /// Zero for a type that is not built in.
     parameters: Vec<[u8; 4]>,
     /// The name, type, size and type modifier of each column.
     pub(super) columns: Vec<u8>,
+    /// The OIDs of the column types that are not built in, by the start time of the server.
+    user_types: RefCell<Vec<(String, Vec<[u8; 4]>)>>,
 }
 
 impl Signature {
     /// From the bodies of a ParameterDescription and of the RowDescription or NoData that follows it.
-    pub(super) fn new(parameters: &[u8], row: &[u8]) -> Self {
+    pub(super) fn new(parameters: &[u8], row: &[u8], server_start: Option<&str>) -> Self {
+        let mut types = Vec::new();
         let (mut rest, mut columns) = (row.get(2..).unwrap_or_default(), Vec::new());
         while let Some((name, after)) = split_text(rest)
             && let Some((fields, after)) = after.split_first_chunk::<18>()
         {
-            let r#type = portable([fields[6], fields[7], fields[8], fields[9]]);
+            let oid = [fields[6], fields[7], fields[8], fields[9]];
+            let r#type = portable(oid);
+            types.extend((r#type != oid).then_some(oid));
             columns.extend([name, b"\0", &r#type, &fields[10..16]].concat());
             rest = after;
         }
-        Self { parameters: oids(parameters).iter().copied().map(portable).collect(), columns }
+        let server = server_start.filter(|_| !types.is_empty());
+        Self {
+            parameters: oids(parameters).iter().copied().map(portable).collect(),
+            columns,
+            user_types: RefCell::new(Vec::from_iter(server.map(|it| (it.to_owned(), types)))),
+        }
+    }
+
+    /// Compares the result types. If they are equal, adopts the OIDs of further servers for later comparisons.
+    pub(super) fn has_result_type_of(&self, other: &Self) -> bool {
+        let mut theirs = other.user_types.borrow().clone();
+        let mut ours = self.user_types.borrow_mut();
+        let differs =
+            |(server, oids): &(String, _)| ours.iter().any(|it| it.0 == *server && it.1 != *oids);
+        if self.columns != other.columns || theirs.iter().any(differs) {
+            return false;
+        }
+        theirs.retain(|it| !ours.contains(it));
+        ours.splice(..0, theirs);
+        ours.truncate(SERVERS_MAX);
+        true
     }
 
     /// Completes the parameter types in the part of a Parse body that follows the name.

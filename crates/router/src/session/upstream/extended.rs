@@ -62,10 +62,12 @@ impl Forwarder<'_, '_> {
         if self.must_wait_for(name) {
             return Ok(self.wait());
         }
-        let statement =
-            self.settings
-                .parse_state
-                .statement(&self.context.worker.statements, rest, || router_settings::facts(text));
+        let statement = self.settings.parse_state.statement(
+            &self.context.worker.statements,
+            Some(self.server),
+            rest,
+            || router_settings::facts(text),
+        );
         self.note_text(text, statement.traits);
         let whole = HEADER_BYTES + length;
         self.splice.drop(self.at, self.at + whole);
@@ -159,6 +161,7 @@ impl Forwarder<'_, '_> {
             return Ok(Step::Next);
         }
         if let Some(parse) = self.note_prepared(&statement.body, statement.traits, length) {
+            self.revalidate_rewritten(name, statement);
             self.bind_other(portal, &parse, length, values);
             return Ok(Step::Next);
         }
