@@ -185,6 +185,27 @@ async fn routines_use_no_plan_of_another_time_zone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn maintenance_commands_use_no_plan_of_another_time_zone() {
+    let setup = "alter database maintenance set timezone = 'UTC'; set role synapsedb;
+        create function epoch(int) returns int immutable language plpgsql as $$ begin
+            raise notice '%', extract(epoch from timestamptz '1970-01-01')::int; return 0; end $$;
+        create table t (id int primary key); insert into t values (1); create index on t (epoch(id))";
+    let pool = Pool::new("maintenance", setup).await;
+    let mut utc = pool.client().await;
+    let long = format!("begin; lock t; select epoch(1); commit /*{}*/", " ".repeat(2 << 20));
+    for sql in ["create index concurrently on t (epoch(id))", "analyze t", "reindex table t", &long]
+    {
+        let mut tokyo = pool.client().await;
+        for client in [&mut tokyo, &mut utc] {
+            client.value("select epoch(1)").await;
+        }
+        tokyo.value("set timezone = 'Asia/Tokyo'").await;
+        let lines = tokyo.query(sql).await.concat();
+        assert!(lines.contains("M=-32400") && !lines.contains("M=0"), "{sql:.50}: {lines}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn state_that_cannot_be_restored_pins_the_session() {
     let setup = "create function audit() returns void security definer language plpgsql
         as 'begin set log_statement = ddl; end'";

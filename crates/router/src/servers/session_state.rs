@@ -60,8 +60,14 @@ pub(crate) async fn look(
     names: &BTreeSet<String>,
     interner: &Interner,
 ) -> Result<SessionState, QueryError> {
-    let sql = state_query(server, user, names);
+    let mut sql = state_query(server, user, names);
+    // Some commands that can use another client's plans must be the first in their transaction.
+    let discards = server.usage.has_inherited_plans && server.usage.has_changed_settings;
+    if discards {
+        sql.insert_str(0, "discard plans;");
+    }
     let rows = ask_in_utf8(server, &sql).await?;
+    server.usage.has_inherited_plans &= !discards;
     server.reported = interner.intern(Settings::clone(&server.reported));
     let mut found = SessionState::default();
     let mut applied = Settings::new();
