@@ -1,9 +1,6 @@
 -- Rejects DDL whose meaning a concurrent transaction on the same node has changed. The other nodes repeat the transactions in
 -- commit order, where the statement would fail or have another effect.
 
--- When the last transaction that renamed an object or changed default privileges committed, in microseconds.
-create unlogged sequence if not exists synapsedb.last_rename;
-
 -- Whether a transaction that committed after `since` has written this version of a catalog row, or replaced it.
 create or replace function synapsedb.is_changed_since(writer xid, replacer xid, since timestamptz) returns boolean
 language sql volatile return coalesce(since < greatest(
@@ -37,7 +34,7 @@ begin
             for update skip locked));
     end if;
     insert into synapsedb.renamed_object values (class, object);
-    perform set_config('synapsedb.has_renamed', 'on', true);
+    perform set_config('synapsedb.has_renamed', 'on', true), synapsedb.note_ddl_change('last_rename');
 end
 $record$;
 
@@ -45,11 +42,7 @@ $record$;
 create or replace function synapsedb.note_rename() returns event_trigger
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $note$
 begin
-    if not synapsedb.captures_ddl() then
-        return;
-    elsif tg_tag = 'ALTER DEFAULT PRIVILEGES' then
-        perform set_config('synapsedb.has_renamed', 'on', true);
-    else
+    if synapsedb.captures_ddl() and tg_tag <> 'ALTER DEFAULT PRIVILEGES' then
         perform synapsedb.record_rename(classid, objid) from pg_event_trigger_ddl_commands()
         where synapsedb.has_new_name(classid, objid) is not false
             or exists (select from pg_enum where enumtypid = objid and synapsedb.is_own_xid(nullif(xmax, '0')));
@@ -113,24 +106,44 @@ begin
 end
 $changed$;
 
+-- The catalogs do not show which privileges the DDL needed, or which default privileges were deleted, and an old
+-- snapshot hides new default privileges. A superuser needs no privileges.
+create or replace function synapsedb.warn_of_changed_privileges(since timestamptz) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $warn$
+begin
+    if synapsedb.is_marked_since('synapsedb.last_default_privileges', since) then
+        perform synapsedb.warn_of_concurrent_ddl('default privileges were changed concurrently with this DDL');
+    elsif synapsedb.is_marked_since('synapsedb.last_revocation', since) then
+        perform synapsedb.warn_of_concurrent_ddl('privileges were revoked concurrently with this DDL')
+        where exists (select from pg_authid
+            where not rolsuper and strpos(current_setting('synapsedb.ddl_roles', true), format('<%s>', rolname)) > 0);
+    end if;
+end
+$warn$;
+
 -- Called when a transaction with DDL commits. PostgreSQL does not lock a type, a function or a schema that DDL refers to.
 create or replace function synapsedb.check_concurrent_ddl() returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $check$
 declare
-    started_us constant bigint := nullif(current_setting('synapsedb.first_ddl_us', true), '');
-    -- The sequence is set shortly before the commit.
-    margin_us constant bigint := 1000000;
+    started constant timestamptz :=
+        to_timestamp(nullif(current_setting('synapsedb.first_ddl_us', true), '')::bigint / 1e6);
+    has_markers constant boolean := coalesce(current_setting('synapsedb.ddl_markers', true), '') <> '';
     changed text;
 begin
-    if pg_sequence_last_value('synapsedb.last_rename'::regclass) + margin_us > started_us then
-        changed := coalesce(synapsedb.changed_dependency(to_timestamp(started_us / 1e6)),
-            synapsedb.changed_default_privileges(to_timestamp(started_us / 1e6)));
+    if started is null and not has_markers then
+        return true;
+    elsif synapsedb.lock_ddl_commits(has_markers) and synapsedb.is_marked_since('synapsedb.last_rename', started) then
+        -- Locking an object processes the pending cache invalidations.
+        perform pg_get_object_address('schema', '{pg_catalog}', '{}');
+        changed := coalesce(synapsedb.changed_dependency(started), synapsedb.changed_default_privileges(started));
     end if;
     if changed is not null then
         raise exception 'could not serialize access due to a concurrent change of %', changed using errcode = 'serialization_failure',
             detail = 'The other nodes could not repeat the DDL of this transaction. It was rolled back.', hint = 'Retry the transaction.';
-    elsif current_setting('synapsedb.has_renamed', true) = 'on' then
-        perform setval('synapsedb.last_rename', (extract(epoch from clock_timestamp()) * 1e6)::bigint);
+    end if;
+    perform synapsedb.warn_of_changed_privileges(started);
+    if has_markers then
+        perform synapsedb.set_ddl_markers();
     end if;
     return true;
 end
@@ -159,4 +172,5 @@ $check$;
 
 revoke all on function synapsedb.changed_dependency(timestamptz), synapsedb.check_concurrent_ddl(), synapsedb.has_new_name(oid, oid),
     synapsedb.record_rename(oid, oid), synapsedb.note_rename(), synapsedb.own_dependencies(),
+    synapsedb.warn_of_changed_privileges(timestamptz),
     synapsedb.changed_default_privileges(timestamptz), synapsedb.check_snapshot_of(oid[]) from public;

@@ -13,7 +13,7 @@ begin
         + strpos(folded, 'concurrently') + strpos(folded, 'synapsedb') + strpos(folded, 'including') = 0
         and strpos(folded, 'create') > 0
         -- It has no expression that must be examined.
-        and strpos(folded, 'check') + strpos(folded, 'stored') = 0
+        and strpos(folded, 'check') + strpos(folded, 'stored') + strpos(folded, 'exclude') + strpos(folded, 'where') = 0
         and (strpos(folded, '''') = 0 or not synapsedb.has_clock_literal(replace(folded, 'now()', '')))
         and (tag = 'CREATE TABLE' or folded !~ '[(].*[(]|index[[:space:]]+on')
         -- The access method of an extension can have parameters of its own.

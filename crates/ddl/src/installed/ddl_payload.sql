@@ -76,7 +76,17 @@ begin
     if tag in ('CREATE TABLE', 'ALTER TABLE', 'CREATE DOMAIN', 'ALTER DOMAIN', 'CREATE INDEX', 'CREATE SCHEMA')
         and (octet_length(source) > 10000 or source ~* 'check|generated|expression|including|index|exclude')
     then
-        perform synapsedb.warn_of_unstable_expressions();
+        perform synapsedb.warn_of_unstable_expressions(), synapsedb.warn_of_unverified_functions(logged);
+    elsif logged is not null then
+        perform synapsedb.warn_of_unverified_functions(logged);
+    elsif tag in ('CREATE CAST', 'CREATE EXTENSION', 'ALTER EXTENSION') then
+        perform synapsedb.warn_of_string_casts();
+    elsif tag = 'CREATE MATERIALIZED VIEW' then
+        perform synapsedb.warn_of_unreadable_values(object);
+    end if;
+    perform synapsedb.warn_of_inexact_columns(tag, changes, logged);
+    if manifest is not null then
+        perform synapsedb.warn_of_earlier_releases(manifest);
     end if;
 end
 $collect$;
@@ -136,7 +146,11 @@ declare
     temporary json;
     payload jsonb;
     entry bigint;
+    is_examined boolean;
 begin
+    if is_plain and tag = 'CREATE TABLE' then
+        is_examined := synapsedb.warn_of_inexact_columns(tag, null, null);
+    end if;
     if is_plain and octet_length(source) <= 1000 then
         entry := synapsedb.tell_ddl(json_build_object('tag', tag, 'query', source, 'ordinal', fields -> 'ordinal', 'whole', false,
             'role', role, 'search_path', path, 'settings', synapsedb.meaning(this_node, role))::text);

@@ -6,16 +6,43 @@ drop function if exists synapsedb.is_deterministic_query(text);
 create or replace function synapsedb.publish_view_rows(relation regclass, path text) returns jsonb
 language plpgsql set search_path = pg_catalog, pg_temp as $publish$
 begin
-    if not exists (select from pg_class where oid = relation and relkind = 'm' and relispopulated and relnatts > 0
-        and has_schema_privilege(relowner, relnamespace, 'usage') and has_table_privilege(relowner, oid, 'select'))
+    if not exists (select from pg_class where oid = relation and relkind = 'm' and relispopulated)
         or not coalesce(nullif(current_setting('synapsedb.send_view_rows', true), '')::boolean, true)
     then
+        return null;
+    elsif not exists (select from pg_class where oid = relation and relnatts > 0
+        and has_schema_privilege(relowner, relnamespace, 'usage') and has_table_privilege(relowner, oid, 'select'))
+    then
+        raise warning 'rows of materialized view % can differ on other nodes', relation
+            using detail = 'Each node computes the rows itself, because the view''s owner cannot read any column.',
+                hint = 'Grant the owner SELECT on the view and USAGE on its schema, then refresh the view.';
         return null;
     end if;
     return jsonb_build_object('is_view', true, 'tables', jsonb_build_array(synapsedb.publish_computed_columns(relation,
         array(select attname from pg_attribute where attrelid = relation and attnum > 0 order by attnum), 1, path)));
 end
 $publish$;
+
+-- Warns if a new view can contain values that run_with_view_rows() cannot read: names of objects that another node
+-- lacks, values without an input function, and the nulls of an outer join in an array or a row of a domain.
+create or replace function synapsedb.warn_of_unreadable_values(relation regclass) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $warn$
+declare
+    unreadable constant regtype := (
+        select part from pg_attribute, synapsedb.type_parts(atttypid)
+        where attrelid = relation and attnum > 0 and (select case
+            when part < 16384 then typtype = 'b' and typname ~ '^(reg|pg_(node_tree|ndistinct|dependencies|mcv_list))'
+            else is_nested and (typnotnull or exists (select from pg_constraint where contypid = part)) end
+            from pg_type where oid = part)
+        limit 1);
+begin
+    if unreadable is not null then
+        raise warning 'rows of materialized view % can differ on other nodes', relation
+            using detail = format('Each node computes the rows itself if it rejects a value of type %s.', unreadable),
+                hint = 'Cast such values to text in the view''s query.';
+    end if;
+end
+$warn$;
 
 -- Sends the rows of a view that was filled by a statement that is not captured. See publish_replacement() for `precondition`.
 create or replace function synapsedb.publish_refresh(relation regclass, precondition text) returns void
@@ -111,4 +138,5 @@ end
 $run$;
 
 revoke all on function synapsedb.publish_view_rows(regclass, text), synapsedb.publish_refresh(regclass, text), synapsedb.note_refresh(regclass),
+    synapsedb.warn_of_unreadable_values(regclass),
     synapsedb.discard_failed_refreshes(jsonb), synapsedb.run_with_view_rows(text, text, text, jsonb, jsonb) from public;

@@ -8,6 +8,8 @@ pub const REPLICA_ROLE: Script = ("the DDL of the replica role", include_str!("r
 pub const GLOBALS: Script = ("the replication of global objects", include_str!("globals.sql"));
 pub const DDL_STREAM: Script = ("the stream of DDL", include_str!("ddl_stream.sql"));
 pub const TABLE_CHANGES: Script = ("the changes of tables", include_str!("table_changes.sql"));
+pub const DDL_COMMIT_ORDER: Script =
+    ("the commit order of DDL", include_str!("ddl_commit_order.sql"));
 pub const CONCURRENT_DDL: Script =
     ("the checks for concurrent DDL", include_str!("concurrent_ddl.sql"));
 pub const IMMUTABILITY: Script = ("the proofs of immutability", include_str!("immutability.sql"));
@@ -18,6 +20,8 @@ pub const UNREPRODUCIBLE_DDL: Script =
     ("the rejection of DDL", include_str!("unreproducible_ddl.sql"));
 pub const UNSTABLE_EXPRESSIONS: Script =
     ("the detection of unstable expressions", include_str!("unstable_expressions.sql"));
+pub const INEXACT_VALUES: Script =
+    ("the warnings about inexact values", include_str!("inexact_values.sql"));
 pub const MATERIALIZED_VIEWS: Script =
     ("the rows of materialized views", include_str!("materialized_views.sql"));
 pub const VALUES: Script = ("the rewritten values of earlier releases", include_str!("values.sql"));

@@ -95,6 +95,8 @@ begin
     if c.relkind = 'r' and c.relpersistence = 'p' then
         perform synapsedb.publish_rows(relation, format('exists (select from synapsedb.adopted_relation where name = %L)', relation));
         perform synapsedb.identify_locally(relation);
+    elsif c.relkind = 'm' then
+        perform synapsedb.publish_refresh(relation, 'select');
     end if;
     perform synapsedb.tell_statement('ALTER TABLE', format('delete from synapsedb.adopted_relation where name = %L', relation),
         current_user);
@@ -144,6 +146,12 @@ begin
         return;
     end if;
     noted := set_config('synapsedb.ddl_depth', depth || '+', true);
+    if tg_tag in ('GRANT', 'REVOKE', 'ALTER DEFAULT PRIVILEGES', 'DROP OWNED') then
+        perform synapsedb.begin_privilege_change(tg_tag);
+    end if;
+    if depth = '' and coalesce(current_setting('synapsedb.first_ddl_us', true), '') = '' then
+        noted := set_config('synapsedb.statement_us', synapsedb.visible_until_us()::text, true);
+    end if;
     if tg_tag in ('CREATE EXTENSION', 'ALTER EXTENSION') then
         perform synapsedb.capture_new_relations() where depth = '';
         perform synapsedb.begin_script();

@@ -76,5 +76,35 @@ begin
 end
 $warn$;
 
+-- No inspection proves that a user's function is immutable, and it can be replaced later. If it is not, a check or a
+-- partition key can only quarantine a row, but a generated column or an index silently stores another value. `logged`
+-- is a table that the statement has changed from unlogged to logged.
+create or replace function synapsedb.warn_of_unverified_functions(logged oid) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $warn$
+declare
+    e record;
+    unverified regprocedure;
+begin
+    for e in
+        select s.*, target from (
+            select objid from pg_event_trigger_ddl_commands() where classid = 'pg_class'::regclass
+            union select indexrelid from pg_index where indrelid = logged) t (target),
+            synapsedb.stored_expressions(target) s
+        where s.kind in ('generated', 'index') and (logged is not null or synapsedb.is_own_xid(s.writer))
+            and (select bool_or(relpersistence = 'p' and relkind <> 'f') from pg_class where oid = target)
+    loop
+        unverified := (select function from synapsedb.tree_calls(e.expression) where function >= 16384 and not exists (
+            select from pg_depend where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'e')) limit 1);
+        continue when unverified is null or synapsedb.instability(e.expression) is not null;
+        raise warning '% calls %, which every node evaluates separately', concat(
+                case e.kind when 'generated' then 'generated ' end,
+                pg_describe_object('pg_class'::regclass, e.target, coalesce(e.number, 0))), unverified
+            using detail = 'PostgreSQL does not verify that the function is immutable. If it is not, other nodes can '
+                    'store other values.',
+                hint = 'If the function depends on more than its arguments, store its result with a trigger instead.';
+    end loop;
+end
+$warn$;
+
 revoke all on function synapsedb.instability(text), synapsedb.unstable_expressions_of(oid), synapsedb.unstable_expressions(),
-    synapsedb.warn_of_unstable_expressions() from public;
+    synapsedb.warn_of_unstable_expressions(), synapsedb.warn_of_unverified_functions(oid) from public;

@@ -14,6 +14,26 @@ create or replace function synapsedb.texts_of(columns name[]) returns text langu
     from unnest(columns) with ordinality c (name, place)
 $texts$;
 
+-- An earlier release takes neither the rows of a view, nor generated columns, nor the values of rows without a key.
+create or replace function synapsedb.warn_of_earlier_releases(manifest jsonb) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $warn$
+declare
+    affected constant text := (
+        select entry ->> 'name' from jsonb_array_elements(nullif(manifest -> 'tables', 'null')) entry
+        where entry -> 'key' = '[]' or exists (select from pg_attribute
+            where attrelid = (entry ->> 'name')::regclass and attgenerated <> '' and entry -> 'computed' ? attname)
+        limit 1);
+begin
+    if affected is null then
+        return;
+    elsif exists (select from synapsedb.shard_map where not are_agents_updated) then
+        raise warning 'rows of % can differ on other nodes', affected
+            using detail = 'Each node computes the rows itself until it runs release 0.4.0.',
+                hint = 'Finish the rolling upgrade, then run `synapsedb verify`.';
+    end if;
+end
+$warn$;
+
 -- Follows a statement that has a manifest. An earlier release has stored the batches of all tables in told_value, where the last
 -- value of a row is its table's place in the manifest. On a node of this release, told_value is empty and nothing happens.
 create or replace function synapsedb.publish_legacy_replacement(manifest jsonb) returns void
@@ -106,4 +126,5 @@ begin
 end
 $take$;
 revoke all on function synapsedb.publish_legacy_replacement(jsonb), synapsedb.hear_values(json),
+    synapsedb.warn_of_earlier_releases(jsonb),
     synapsedb.take_values(regclass, name[], name[]), synapsedb.texts_of(name[]) from public;

@@ -3,7 +3,7 @@
 use crate::regress::suite::Printed;
 
 /// Parts of lines that the cluster adds: its notices, and the `\d` output for its publication and for keyless tables.
-const OWN_LINES: [&str; 22] = [
+const OWN_LINES: [&str; 36] = [
     " has no primary key: updates and deletes are replicated by whole rows, slowly",
     "HINT:  Add a primary key.",
     " is unlogged: its rows stay on this node",
@@ -20,6 +20,20 @@ const OWN_LINES: [&str; 22] = [
     ", which is not immutable",
     "DETAIL:  The expression can have another result on other nodes",
     "HINT:  Use a trigger instead, which runs only on the node",
+    " can differ on other nodes",
+    "DETAIL:  Values are replicated in their text form",
+    "HINT:  If the exact form of the values matters",
+    "HINT:  Drop one of the three casts",
+    "DETAIL:  Each node computes the rows itself",
+    "HINT:  Grant the owner SELECT on the view",
+    "HINT:  Cast such values to text",
+    ", which every node evaluates separately",
+    "DETAIL:  PostgreSQL does not verify that the function is immutable",
+    "HINT:  If the function depends on more than its arguments",
+    " concurrently with this DDL",
+    "WARNING:  could not wait for a concurrent transaction with DDL",
+    "DETAIL:  The other nodes repeat DDL in commit order",
+    "HINT:  Check `synapsedb repl quarantine`",
     "PL/pgSQL function synapsedb.identify_table(",
     "PL/pgSQL function synapsedb.upkeep_ddl(",
     "SQL statement \"SELECT synapsedb.identify_table(",

@@ -128,7 +128,8 @@ async fn unstable_expressions_cause_a_warning_and_a_finding() {
         (0, "create materialized view unstable.m as select now()"),
     ] {
         let output = psql(server, sql);
-        assert_eq!(output.matches("WARNING").count(), warnings, "{sql}: {output}");
+        let count = output.matches("DETAIL:  The expression can have another result").count();
+        assert_eq!(count, warnings, "{sql}: {output}");
     }
     let doctor = binary().run(&["doctor", "--data", cluster.data().to_str().unwrap()]);
     let findings = String::from_utf8(doctor.stdout).unwrap();

@@ -193,7 +193,10 @@ begin
         return false;
     end if;
     if coalesce(current_setting('synapsedb.first_ddl_us', true), '') = '' then
-        epoch := set_config('synapsedb.first_ddl_us', (extract(epoch from clock_timestamp()) * 1e6)::bigint::text, true);
+        -- The statement has resolved its names since client_begin_statement().
+        epoch := set_config('synapsedb.first_ddl_us', coalesce(
+            nullif(current_setting('synapsedb.statement_us', true), ''),
+            (extract(epoch from clock_timestamp()) * 1e6)::bigint::text), true);
     end if;
     epoch := synapsedb.acquire_ddl_lock(true);
     if epoch is null and current_setting('synapsedb.ddl_epoch', true) is distinct from 'none' then

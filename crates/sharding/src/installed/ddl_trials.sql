@@ -222,6 +222,27 @@ begin
 end
 $long$;
 
+-- The trial of a plain index holds up no writes, so a value that is too long can follow it.
+create or replace function synapsedb.warn_of_long_values(target regclass, index name, columns name[]) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $warn$
+declare
+    -- Below the limit of an entry in every built-in access method.
+    harmless_bytes constant integer := 2000;
+begin
+    if (select sum(case when attlen > 0 then attlen + 8
+            when atttypid in ('varchar'::regtype, 'bpchar'::regtype) and atttypmod > 0 then 4::bigint * atttypmod
+            when atttypid = 'numeric'::regtype and atttypmod > 0 then (atttypmod >> 17) + 16
+            else harmless_bytes + 1 end)
+        from pg_attribute where attrelid = target and attname = any (columns)) > harmless_bytes
+    then
+        raise warning 'index "%" of partially stored table % might not be built on all nodes', index, target
+            using detail = 'If a client writes a value that is too long for the index before all nodes have built it, '
+                    'a node quarantines the index or the row.',
+                hint = 'Check `synapsedb repl quarantine` when synapsedb.pending_index is empty on all nodes.';
+    end if;
+end
+$warn$;
+
 -- The trial of the other concurrent builds. It runs when the build commits its catalog entry, so an error leaves no index.
 create or replace function synapsedb.try_plain_index() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp set quote_all_identifiers = off as $plain$
@@ -238,6 +259,7 @@ begin
     loop
         built.definition := substr(built.definition, length(format('CREATE INDEX %I ON %s ', built.relname, built.relation)));
         perform synapsedb.try_ddl(array[built.relation], jsonb_build_object('plain_index', built));
+        perform synapsedb.warn_of_long_values(built.relation, built.relname, built.columns);
     end loop;
     return null;
 end
@@ -291,7 +313,8 @@ end
 $check$;
 
 revoke all on function synapsedb.run_trial(jsonb), synapsedb.await_trial(jsonb), synapsedb.try_ddl(regclass[], jsonb),
-    synapsedb.index_long_rows(regclass, name, name[], text), synapsedb.try_plain_index() from public;
+    synapsedb.index_long_rows(regclass, name, name[], text), synapsedb.try_plain_index(),
+    synapsedb.warn_of_long_values(regclass, name, name[]) from public;
 
 do $trigger$
 begin

@@ -7,6 +7,7 @@ use synapsedb_dev::client::Session;
 use synapsedb_dev::{Cluster, eventually};
 
 use super::{assert_stored, await_owners, await_placement, distribute, entries};
+use crate::not_replicated::psql;
 use crate::sharding::faults::command;
 use crate::sharding::row_locks::waits_for;
 use crate::sharding::{Sharded, assert_refused, attempt, retry, run};
@@ -93,6 +94,20 @@ async fn migrations_have_the_results_and_errors_of_a_single_server() {
     cluster.all_show("select indexrelid::regclass from pg_index where not indisvalid", &[]).await;
     command(cluster, &["schema", "diff"]).await;
     assert_stored(cluster, "item", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_concurrent_build_warns_if_a_value_can_be_too_long() {
+    let sharded =
+        Sharded::start(&format!("{TABLES}; select synapsedb.distribute('item', 'k')")).await;
+    distribute(&sharded.cluster, &[("item", "k")], 2).await;
+    await_owners(&sharded.cluster, 3).await;
+    for (index, warns) in [("(s, long)", true), ("(s, n)", false), ("using hash (long)", false)] {
+        let sql = format!("create index concurrently on item {index}");
+        let output = psql(&sharded.cluster.write_endpoint(), &sql);
+        assert_eq!(output.contains("might not be built on all nodes"), warns, "{sql}: {output}");
+        sharded.cluster.all_show("select index_name from synapsedb.pending_index", &[]).await;
+    }
 }
 
 async fn missing_refusals(session: &Session, refusals: &[(&str, &str)]) -> Vec<String> {

@@ -1,0 +1,135 @@
+-- Orders the commits of DDL transactions on one node, for the checks of concurrent_ddl.sql.
+--
+-- A transaction holds the advisory lock (1398361608, 0) from its checks until it has committed: exclusively if it can
+-- change the meaning of other DDL, and otherwise in shared mode. No such change can therefore commit between another
+-- transaction's checks and its commit.
+
+-- The *markers*: the last transactions that renamed an object or changed default privileges, that changed default
+-- privileges, and that revoked privileges. A value has the time in seconds since 2020 in its upper half, and the
+-- transaction ID in its lower half. Sequences are independent of snapshots.
+create unlogged sequence if not exists synapsedb.last_rename;
+create unlogged sequence if not exists synapsedb.last_default_privileges;
+create unlogged sequence if not exists synapsedb.last_revocation;
+
+-- The holder can stay open: it may be prepared, have run SET CONSTRAINTS ALL IMMEDIATE or GRANT ON ALL TABLES, or wait
+-- for a quorum. The wait therefore ends with a warning, because an error would fail transactions that do not conflict.
+-- It polls, so that the holder never becomes the victim of a deadlock.
+create or replace function synapsedb.lock_ddl_commits(is_exclusive boolean) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $lock$
+declare
+    deadline constant timestamptz := clock_timestamp() + interval '5 s';
+begin
+    loop
+        exit when current_setting('synapsedb.is_unordered', true) = 'on';
+        exit when case when is_exclusive then pg_try_advisory_xact_lock(1398361608, 0)
+            else pg_try_advisory_xact_lock_shared(1398361608, 0) end;
+        if clock_timestamp() > deadline then
+            perform set_config('synapsedb.is_unordered', 'on', true);
+            perform synapsedb.warn_of_concurrent_ddl('could not wait for a concurrent transaction with DDL');
+        end if;
+        perform pg_sleep(0.002);
+    end loop;
+    return true;
+end
+$lock$;
+
+create or replace function synapsedb.warn_of_concurrent_ddl(message text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $warn$
+begin
+    raise warning '%', message
+        using detail = 'The other nodes repeat DDL in commit order, in which it can fail or have another effect.',
+            hint = 'Check `synapsedb repl quarantine` and `synapsedb schema diff`. Run migrations one at a time.';
+end
+$warn$;
+
+-- Whether the transaction in a marker has committed after `since`. If it has not committed, the one that it replaced in
+-- the marker may have.
+create or replace function synapsedb.is_marked_since(marker regclass, since timestamptz) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $marked$
+declare
+    value constant bigint := pg_sequence_last_value(marker);
+    writer constant xid := (value & 4294967295)::text;
+begin
+    if value is null or writer = pg_current_xact_id()::xid then
+        return false;
+    end if;
+    return since < coalesce(pg_xact_commit_timestamp(writer), to_timestamp(1577836800 + (value >> 32) + 1));
+end
+$marked$;
+
+-- The time, in microseconds, after which a statement that starts now can miss a commit. A transaction receives its
+-- commit timestamp before it waits for the quorum, and becomes visible only afterwards.
+create or replace function synapsedb.visible_until_us() returns bigint
+language plpgsql set search_path = pg_catalog, pg_temp as $visible$
+declare
+    result timestamptz := clock_timestamp();
+    marker text;
+    value bigint;
+begin
+    foreach marker in array '{last_rename, last_default_privileges, last_revocation}'::text[] loop
+        value := pg_sequence_last_value(('synapsedb.' || marker)::regclass);
+        continue when value is null or case when pg_try_advisory_lock_shared(1398361609, value::bit(32)::integer)
+            then pg_advisory_unlock_shared(1398361609, value::bit(32)::integer) end;
+        result := least(result, pg_xact_commit_timestamp((value & 4294967295)::text::xid) - interval '1 ms');
+    end loop;
+    return extract(epoch from result) * 1e6;
+end
+$visible$;
+
+-- Enters this transaction in the markers that note_ddl_change() has listed. The lock (1398361609, transaction ID) shows
+-- that the transaction has not ended.
+create or replace function synapsedb.set_ddl_markers() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $set$
+declare
+    value constant bigint := (floor(extract(epoch from clock_timestamp()))::bigint - 1577836800) << 32
+        | pg_current_xact_id()::xid::text::bigint;
+begin
+    perform pg_try_advisory_xact_lock(1398361609, value::bit(32)::integer);
+    perform setval('synapsedb.' || marker, value)
+    from unnest('{last_rename, last_default_privileges, last_revocation}'::text[]) marker
+    where strpos(current_setting('synapsedb.ddl_markers', true), marker) > 0;
+end
+$set$;
+
+create or replace function synapsedb.note_ddl_change(marker text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $note$
+declare
+    markers constant text := coalesce(current_setting('synapsedb.ddl_markers', true), '');
+begin
+    if strpos(markers, marker) > 0 then
+        return;
+    end if;
+    perform set_config('synapsedb.ddl_markers', markers || ' ' || marker, true);
+    -- With immediate constraints, the checks have run already, and may not run again.
+    if current_setting('synapsedb.ddl_checked', true) <> '' and synapsedb.lock_ddl_commits(true) then
+        perform synapsedb.set_ddl_markers();
+    end if;
+end
+$note$;
+
+-- Precedes a statement that changes privileges. One that applies to all objects of a schema must find the same objects
+-- on every node, so other DDL commits either before the statement or after its transaction.
+create or replace function synapsedb.begin_privilege_change(tag text) returns void
+language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $begin$
+declare
+    stack text;
+begin
+    if tag = 'ALTER DEFAULT PRIVILEGES' then
+        perform synapsedb.note_ddl_change('last_rename'), synapsedb.note_ddl_change('last_default_privileges');
+        return;
+    elsif tag <> 'GRANT' then
+        perform synapsedb.note_ddl_change('last_revocation');
+    end if;
+    get diagnostics stack = pg_context;
+    -- A long query string is not searched, and the context does not quote the statements of an SQL function.
+    if octet_length(current_query()) > 100000 or strpos(stack, 'SQL function "') > 0
+        or concat(current_query(), stack) ~* '\mall\s+(tables|sequences|functions|procedures|routines)\M'
+    then
+        perform synapsedb.lock_ddl_commits(true);
+    end if;
+end
+$begin$;
+
+revoke all on function synapsedb.lock_ddl_commits(boolean), synapsedb.warn_of_concurrent_ddl(text),
+    synapsedb.is_marked_since(regclass, timestamptz), synapsedb.set_ddl_markers(), synapsedb.note_ddl_change(text),
+    synapsedb.visible_until_us(), synapsedb.begin_privilege_change(text) from public;
