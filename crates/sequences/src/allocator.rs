@@ -78,8 +78,19 @@ impl Allocator {
     }
 
     pub(super) async fn view(&mut self, primary: Option<NodeId>) -> Result<ClusterView> {
-        let (mut marks, state) = (self.server().await?.marks().await?, self.node.raft.state());
-        self.received.retain(|key, (_, overridden)| marks.get(key) == overridden.as_ref());
+        self.view_of(primary, None).await
+    }
+
+    /// A view that may lack the reservations of all sequences except `only`.
+    async fn view_of(
+        &mut self,
+        primary: Option<NodeId>,
+        only: Option<&Name>,
+    ) -> Result<ClusterView> {
+        let (mut marks, state) = (self.server().await?.marks(only).await?, self.node.raft.state());
+        self.received.retain(|key, (_, overridden)| {
+            only.is_some_and(|name| *name != key.name) || marks.get(key) == overridden.as_ref()
+        });
         marks.extend(self.received.iter().map(|(key, (mark, _))| (key.clone(), *mark)));
         let mut reservations: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (key, mark) in marks {
@@ -132,6 +143,8 @@ impl Allocator {
         let changed = self.check(&scan.sequences, primary, None).await?;
         let is_recorded = self.check_undivided(&scan.sequences, primary).await?;
         ensure!(is_recorded, "could not record the position of a sequence");
+        // Other transactions can lock unrelated sequences for a long time.
+        scan.locked.retain(|oid| selected.is_some_and(|oids| oids.contains(oid)));
         Ok([changed, scan.locked].concat())
     }
 
@@ -162,7 +175,9 @@ impl Allocator {
         primary: Option<NodeId>,
         deadline: Option<Instant>,
     ) -> Result<Vec<u32>> {
-        let (server, view) = (self.server().await?, self.view(primary).await?);
+        // A restore sets each sequence separately, and must not read all reservations each time.
+        let only = if let [sequence] = sequences { Some(&sequence.name) } else { None };
+        let (server, view) = (self.server().await?, self.view_of(primary, only).await?);
         if primary != Some(self.node.identity.node) {
             self.unmoved.clear();
         }

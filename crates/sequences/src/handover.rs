@@ -74,7 +74,7 @@ pub(super) async fn respond(allocator: &mut Allocator, epoch: Epoch) -> Result<R
         }
     }
     let me = allocator.node.identity.node;
-    response.marks.extend(server.marks().await?);
+    response.marks.extend(server.marks(None).await?);
     response.marks.retain(|(key, mark)| key.reservation(*mark).is_some_and(|own| own.node == me));
     Ok(response)
 }
@@ -108,7 +108,7 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
     let members: Vec<_> = node.other_members().into_keys().collect();
     let requests = join_all(members.iter().map(|member| request(&node, *member, epoch)));
     let (responses, scan) = tokio::join!(requests, server.scan(None));
-    let (Scan { sequences, locked }, replicated) = (scan?, server.marks().await?);
+    let (Scan { sequences, locked }, replicated) = (scan?, server.marks(None).await?);
     let mut transfers = BTreeMap::new();
     allocator.received.clear();
     let failed = responses.iter().position(Option::is_none).map(|index| members[index]);

@@ -148,8 +148,16 @@ impl Server {
         serde_json::from_str(row.get(0)).context("could not parse the state of the sequences")
     }
 
-    pub(super) async fn marks(&self) -> Result<BTreeMap<MarkKey, Mark>> {
-        let rows = self.0.query_again(include_str!("sql/reservations.sql"), &[]).await?;
+    /// The reservations for one sequence, or for all.
+    pub(super) async fn marks(&self, only: Option<&Name>) -> Result<BTreeMap<MarkKey, Mark>> {
+        const OF_ONE: &str = concat!(
+            include_str!("sql/reservations.sql"),
+            "where schema_name = $1 and sequence_name = $2"
+        );
+        let rows = match only {
+            Some((schema, name)) => self.0.query_again(OF_ONE, &[schema, name]).await?,
+            None => self.0.query_again(include_str!("sql/reservations.sql"), &[]).await?,
+        };
         let marks = rows.iter().map(|row| {
             (MarkKey { name: (row.get(0), row.get(1)), node: row.get(2) }, (row.get(3), row.get(4)))
         });

@@ -112,7 +112,11 @@ create or replace function synapsedb.warn_of_changed_privileges(since timestampt
 language plpgsql set search_path = pg_catalog, pg_temp as $warn$
 begin
     if synapsedb.is_marked_since('synapsedb.last_default_privileges', since) then
-        perform synapsedb.warn_of_concurrent_ddl('default privileges were changed concurrently with this DDL');
+        perform synapsedb.warn_of_concurrent_ddl('default privileges were revoked concurrently with this DDL');
+    elsif current_setting('transaction_isolation') in ('repeatable read', 'serializable')
+        and synapsedb.is_marked_since('synapsedb.last_rename', since)
+    then
+        perform synapsedb.warn_of_concurrent_ddl('names or default privileges were changed concurrently with this DDL');
     elsif synapsedb.is_marked_since('synapsedb.last_revocation', since) then
         perform synapsedb.warn_of_concurrent_ddl('privileges were revoked concurrently with this DDL')
         where exists (select from pg_authid

@@ -4,7 +4,7 @@
 -- change the meaning of other DDL, and otherwise in shared mode. No such change can therefore commit between another
 -- transaction's checks and its commit.
 
--- The *markers*: the last transactions that renamed an object or changed default privileges, that changed default
+-- The *markers*: the last transactions that renamed an object or changed default privileges, that revoked default
 -- privileges, and that revoked privileges. A value has the time in seconds since 2020 in its upper half, and the
 -- transaction ID in its lower half. Sequences are independent of snapshots.
 create unlogged sequence if not exists synapsedb.last_rename;
@@ -13,11 +13,13 @@ create unlogged sequence if not exists synapsedb.last_revocation;
 
 -- The holder can stay open: it may be prepared, have run SET CONSTRAINTS ALL IMMEDIATE or GRANT ON ALL TABLES, or wait
 -- for a quorum. The wait therefore ends with a warning, because an error would fail transactions that do not conflict.
--- It polls, so that the holder never becomes the victim of a deadlock.
+-- It is short, because the transaction holds its table locks meanwhile, and it polls, so that the holder never becomes
+-- the victim of a deadlock.
 create or replace function synapsedb.lock_ddl_commits(is_exclusive boolean) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 declare
-    deadline constant timestamptz := clock_timestamp() + interval '5 s';
+    deadline constant timestamptz := clock_timestamp()
+        + least(current_setting('deadlock_timeout')::interval, nullif(current_setting('lock_timeout'), '0')::interval);
 begin
     loop
         exit when current_setting('synapsedb.is_unordered', true) = 'on';
@@ -107,24 +109,39 @@ begin
 end
 $note$;
 
+-- Whether the running statement may match a pattern. The result for the query string, which can be long, is kept under
+-- the pattern's name. The context does not quote the statements of an SQL function.
+create or replace function synapsedb.may_mention(name text, pattern text) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $mention$
+declare
+    parameter constant text := 'synapsedb.mentions_' || name;
+    query_id constant text := extract(epoch from statement_timestamp()) || ' ';
+    known text := coalesce(current_setting(parameter, true), '');
+    stack text;
+begin
+    if not starts_with(known, query_id) then
+        known := set_config(parameter, query_id || coalesce(current_query() ~* pattern, true), true);
+    end if;
+    get diagnostics stack = pg_context;
+    -- The call of this function contains the pattern.
+    stack := substr(stack, strpos(stack, 'PL/pgSQL function synapsedb.begin_privilege_change('));
+    return known = query_id || 'true' or strpos(stack, 'SQL function "') > 0 or stack ~* pattern;
+end
+$mention$;
+
 -- Precedes a statement that changes privileges. One that applies to all objects of a schema must find the same objects
 -- on every node, so other DDL commits either before the statement or after its transaction.
 create or replace function synapsedb.begin_privilege_change(tag text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $begin$
-declare
-    stack text;
 begin
     if tag = 'ALTER DEFAULT PRIVILEGES' then
-        perform synapsedb.note_ddl_change('last_rename'), synapsedb.note_ddl_change('last_default_privileges');
+        perform synapsedb.note_ddl_change('last_rename');
+        perform synapsedb.note_ddl_change('last_default_privileges') where synapsedb.may_mention('revoke', 'revoke');
         return;
     elsif tag <> 'GRANT' then
         perform synapsedb.note_ddl_change('last_revocation');
     end if;
-    get diagnostics stack = pg_context;
-    -- A long query string is not searched, and the context does not quote the statements of an SQL function.
-    if octet_length(current_query()) > 100000 or strpos(stack, 'SQL function "') > 0
-        or concat(current_query(), stack) ~* '\mall\s+(tables|sequences|functions|procedures|routines)\M'
-    then
+    if synapsedb.may_mention('all', '\mall\s+(tables|sequences|functions|procedures|routines)\M') then
         perform synapsedb.lock_ddl_commits(true);
     end if;
 end
@@ -132,4 +149,5 @@ $begin$;
 
 revoke all on function synapsedb.lock_ddl_commits(boolean), synapsedb.warn_of_concurrent_ddl(text),
     synapsedb.is_marked_since(regclass, timestamptz), synapsedb.set_ddl_markers(), synapsedb.note_ddl_change(text),
-    synapsedb.visible_until_us(), synapsedb.begin_privilege_change(text) from public;
+    synapsedb.visible_until_us(), synapsedb.may_mention(text, text),
+    synapsedb.begin_privilege_change(text) from public;

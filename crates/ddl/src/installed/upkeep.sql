@@ -32,6 +32,7 @@ create or replace function synapsedb.identify_table(relation oid) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off
 set jit = off as $identify$
 declare
+    stack text;
     described record;
     key record;
     names_rows boolean;
@@ -49,7 +50,11 @@ begin
     if described.relkind not in ('r', 'p') or described.relpersistence <> 'p' then
         if described.relpersistence = 'u' then
             insert into synapsedb.captured_relation values (relation) on conflict do nothing;
-            if synapsedb.warns_of_failover() then
+            -- Later statements on the table do not repeat the warning.
+            get diagnostics stack = pg_context;
+            if (octet_length(current_query()) > 100000 or concat(current_query(), stack) ~* 'unlogged')
+                and synapsedb.warns_of_failover()
+            then
                 raise warning 'table % is unlogged: its rows stay on this node', relation::regclass
                     using hint = 'The table is emptied when the primary changes. To keep its rows, use SET LOGGED.';
             else

@@ -17,6 +17,8 @@ const OBJECTS: &str = "create type state as enum ('a', 'b', 'c');
 async fn start() -> Cluster {
     let cluster = crate::cluster(3).await;
     failover::make_primary(&cluster, 1).await;
+    // It limits the wait for concurrent DDL.
+    cluster.node(1).agent_server().sql("alter role synapsedb set deadlock_timeout = '5min'").await;
     cluster.write_endpoint().sql(OBJECTS).await;
     cluster
 }
@@ -120,7 +122,8 @@ async fn a_grant_on_all_tables_finds_the_same_tables_on_all_nodes() {
     // A transaction that stays open delays other DDL only for a limited time.
     let open = cluster.write_endpoint().session().await;
     open.rows("begin; revoke select on all tables in schema public from public").await.unwrap();
-    let text = output(&cluster, "create table u (id int primary key)").await;
+    let text =
+        output(&cluster, "set lock_timeout = 100; create table u (id int primary key)").await;
     assert!(text.contains("could not wait for a concurrent transaction"), "{text}");
 }
 
@@ -142,4 +145,9 @@ async fn a_concurrent_change_of_privileges_causes_a_warning() {
         let text = output(&cluster, &format!("create table later{number} ()")).await;
         assert!(!text.contains("WARNING"), "{change}: {text}");
     }
+    let other = "create schema other; alter default privileges in schema other grant select on tables to public";
+    let text =
+        overlap(&cluster, output(&cluster, "create table unrelated (); select pause()"), other)
+            .await;
+    assert!(!text.contains("WARNING"), "{text}");
 }

@@ -49,6 +49,7 @@ async fn statements_with_a_local_effect_get_a_warning_in_a_cluster_of_several_no
             (&local, "create temp table scratch (); insert into notes values (1)", None),
             (&main, "create table kept (id serial primary key)", None),
             (&main, "create unlogged table cache (id int)", Some("table public.cache is unlogged")),
+            (&main, "alter table cache add v text", None),
             (&main, "alter table kept set unlogged", Some("table public.kept is unlogged")),
             (&main, "insert into cache values (1); select setval('kept_id_seq', 5)", None),
             (&main, "create sequence wheel cycle", Some("sequence public.wheel cycles")),

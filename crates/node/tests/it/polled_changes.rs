@@ -116,8 +116,28 @@ async fn a_role_change_that_cannot_be_published_gets_a_warning() {
     blocker.rows("select pg_advisory_lock(7305802114)").await.unwrap();
     let text = psql(&endpoint, "create role late");
     assert!(text.contains("WARNING:  the change of a role"), "{text}");
+    // Other transactions do not wait for the agent.
+    endpoint.sql("create table versions (version text primary key)").await;
+    for sql in [
+        "begin; create view v as select 1; insert into versions (version) values ('1'); commit",
+        "begin; create role undone; rollback",
+    ] {
+        let text = psql(&endpoint, sql);
+        assert!(!text.contains("WARNING") && !text.contains("ERROR"), "{sql}: {text}");
+    }
     drop(blocker);
     bank.all_show("select to_regrole('late')", &["late"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locked_sequence_does_not_affect_the_setval_of_another() {
+    let bank = Bank::start(3, |_| {}).await;
+    let endpoint = bank.endpoint(bank.primary(bank.node(1)).await);
+    endpoint.sql("create sequence dropped; create sequence used").await;
+    let holder = endpoint.session().await;
+    holder.rows("begin; drop sequence dropped").await.unwrap();
+    let text = psql(&endpoint, "select setval('us' || 'ed', 100)");
+    assert!(text.contains("100") && !text.contains("WARNING"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

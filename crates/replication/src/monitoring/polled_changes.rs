@@ -33,6 +33,8 @@ struct Session {
     client: Client,
     /// A quorum has the commits before this time, so concurrent callers share one confirmation.
     confirmed: Option<Instant>,
+    /// The same for the changes of global objects.
+    confirmed_globals: Option<Instant>,
 }
 
 impl Publication {
@@ -68,31 +70,39 @@ pub(super) async fn publish(
 }
 
 async fn publish_locally(parts: &Subsystems, changes: &PolledChanges) -> Result<()> {
-    if changes.has_sequences() {
-        let selected = (!changes.any_sequence).then(|| changes.sequences.iter().copied().collect());
-        parts.sequences.announce(selected).await?;
-    }
-    let (mut published, mut session) = (Instant::now(), parts.publication.session.lock().await);
-    let Session { client, confirmed } = match &mut *session {
+    let selected = (!changes.any_sequence).then(|| changes.sequences.iter().copied().collect());
+    let announced =
+        if changes.has_sequences() { parts.sequences.announce(selected).await } else { Ok(()) };
+    // One locked sequence must not keep the other changes from being confirmed.
+    confirm(parts, changes.globals).await.and(announced)
+}
+
+/// Waits until a quorum has all earlier commits, and optionally the current global objects.
+async fn confirm(parts: &Subsystems, with_globals: bool) -> Result<()> {
+    let (asked, mut session) = (Instant::now(), parts.publication.session.lock().await);
+    let Session { client, confirmed, confirmed_globals } = match &mut *session {
         Some(open) if !open.client.is_closed() => open,
         closed => closed.insert(Session {
             client: parts.recent.node.sql_with("publication", SETTINGS).await?,
             confirmed: None,
+            confirmed_globals: None,
         }),
     };
-    if changes.globals {
-        client.batch_execute(PUBLISH_GLOBALS).await.context("could not publish the roles")?;
-        published = Instant::now();
-    }
-    if confirmed.is_some_and(|confirmed| confirmed > published) {
+    if Some(asked) < if with_globals { *confirmed_globals } else { *confirmed } {
         return Ok(());
     }
     let started = Instant::now();
+    if with_globals {
+        client.batch_execute(PUBLISH_GLOBALS).await.context("could not publish the roles")?;
+    }
     parts.durability.expect_waiting();
     let row = client.query_one_again(include_str!("sql/confirm_commits.sql"), &[]).await?;
     let is_confirmed = parts.durability.is_confirmed(row.get::<_, &str>(0).parse()?);
     ensure!(is_confirmed, "the wait for the quorum has ended without a confirmation");
     *confirmed = Some(started);
+    if with_globals {
+        *confirmed_globals = Some(started);
+    }
     Ok(())
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct ConnectionRequest<'a> {
     pub(crate) known: bool,
     /// It requests a replication session.
     pub(crate) replicates: bool,
-    /// The database may have a login event trigger, which must fire exactly once for the client.
+    /// The database may have a login event trigger, which must fire for the client.
     pub(crate) has_login_trigger: bool,
 }
 
@@ -60,8 +60,8 @@ pub(crate) async fn find(
     wish: ConnectionRequest<'_>,
 ) -> Result<(Rc<Baseline>, Greeting), Refusal> {
     let pooled = !wish.keeps(account);
-    let expects_pool = pooled && !wish.has_login_trigger;
-    if expects_pool
+    if pooled
+        && !wish.has_login_trigger
         && wish.known
         && let Some(baseline) = account.baseline(parameters)
     {
@@ -69,7 +69,7 @@ pub(crate) async fn find(
     }
     let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
     // A pooled session is routed to its requested node per transaction.
-    let mut place = if expects_pool { (Route::at(wish.endpoint).to, None) } else { kept };
+    let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
     if place.0 == Endpoint::Write && is_logical_replication(parameters) {
         let refuse = |why| refusal(routes, wish, Endpoint::Write, ConnectFailure::Nobody(why));
         let node = slots::claim(routes).await.map_err(refuse)?;
@@ -194,10 +194,6 @@ async fn understand(
 ) -> Result<InitialState, QueryError> {
     let parts = [("is_in_temporary_schema", IS_IN_TEMPORARY_SCHEMA)];
     let (mut settings, mut initial) = (custom(parameters), InitialState::default());
-    if server.has_login_trigger {
-        initial.dedicated = Some("a login event trigger");
-        return Ok(initial);
-    }
     let rows = match server.ask(&quote::fill(include_str!("first_connection.sql"), &parts)).await {
         Ok(rows) => rows,
         Err(QueryError::Refused(_)) => {

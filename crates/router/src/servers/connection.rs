@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     /// The initial value of the parameter `role`, if it is known.
     pub(crate) initial_role: Option<String>,
     /// An event trigger may have created state at login, which a reset would remove.
-    pub(crate) has_login_trigger: bool,
+    pub(super) has_login_trigger: bool,
     /// The settings of its role and database when it was opened, if they are known.
     pub(crate) defaults: Option<Rc<Settings>>,
     /// When its server was started, which identifies the OIDs that it uses.

@@ -44,9 +44,8 @@ impl Baseline {
         };
         let names = own.keys().chain(other.keys()).filter(|name| !is_in_packet(name));
         let missing = names.filter_map(|name| {
-            let known = own.get(name).or_else(|| self.initial.get(name)).map(String::as_str);
-            // A custom parameter cannot be removed.
-            let value = known.or(name.contains('.').then_some(""))?;
+            // A new custom parameter cannot be removed, and an extension would reject an empty value.
+            let value = own.get(name).or_else(|| self.initial.get(name))?;
             other.get(name).is_none_or(|it| it != value).then(|| (name.clone(), value.to_owned()))
         });
         missing.collect()

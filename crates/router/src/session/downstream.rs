@@ -404,11 +404,7 @@ impl ResponseForwarder<'_> {
                 server.expected.marked();
                 true
             }
-            backend::DATA_ROW
-                if self.statements.takes_saved_settings(&self.context.worker.statements, body) =>
-            {
-                true
-            }
+            backend::DATA_ROW if self.statements.takes_saved_settings(self.context, body) => true,
             backend::DATA_ROW if self.completion.maintenance.takes_row(body) => true,
             backend::DATA_ROW if self.shards.awaits_plan() => {
                 self.shards.note_plan_row(body);

@@ -239,7 +239,9 @@ begin
     return query select a.attrelid::regclass, a.attname from synapsedb.sequence_columns() s
     join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
     where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[])
-        and (exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null)
+        and (exists (select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum and i.indpred is null
+                and i.indisvalid and (select amname from pg_am m join pg_class x on x.relam = m.oid
+                    where x.oid = i.indexrelid) = 'btree')
             or (select not relhassubclass and relpages * 8192::bigint < scanned_bytes from pg_class where oid = a.attrelid));
 end
 $columns$;

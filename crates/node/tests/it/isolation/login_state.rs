@@ -26,14 +26,12 @@ async fn a_login_trigger_fires_for_every_client() {
         clients.push(client);
         assert_eq!(count, clients.len().to_string());
     }
+    assert_eq!(clients[1].value(PID).await, clients[3].value(PID).await, "clients are pooled");
     pool.admin.sql("insert into closed default values").await;
     for server in [&pool.direct(), &pool.endpoint] {
         let (client, lines) = Wire::login(server, &[]).await;
         assert!(client.status == 0 && lines.concat().contains("logins are closed"), "{lines:?}");
     }
-    pool.admin.sql("drop event trigger audit").await;
-    let (mut first, mut second) = (pool.client().await, pool.client().await);
-    assert_eq!(first.value(PID).await, second.value(PID).await, "clients are pooled again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,4 +66,15 @@ async fn new_role_and_database_settings_affect_only_new_sessions() {
     let pid = routed.value(PID).await;
     pool.admin.sql(&format!("select pg_terminate_backend({pid}, 30000)")).await;
     assert_eq!(routed.value(state).await, direct.value(state).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_default_for_an_extension_causes_no_warning_in_an_existing_session() {
+    let pool = Pool::new("extension_default", "create extension pg_trgm").await;
+    let mut existing = pool.client().await;
+    existing.value("select").await;
+    pool.admin.sql("alter database extension_default set pg_trgm.similarity_threshold = 0.5").await;
+    let pid = existing.value(PID).await;
+    pool.admin.sql(&format!("select pg_terminate_backend({pid}, 30000)")).await;
+    assert_eq!(existing.query("select 'a' % 'b'").await[1..], ["D f", "C SELECT 1", "Z I"]);
 }

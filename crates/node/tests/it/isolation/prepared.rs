@@ -58,6 +58,15 @@ async fn literals_keep_their_time_zone() {
     for steps in [
         vec![prepare(EPOCH), tokyo(), s(), s(), described, s(), q("reset timezone"), s()],
         vec![prepare(EPOCH), tokyo(), q("execute s"), q("execute s")],
+        vec![
+            prepare(EPOCH),
+            tokyo(),
+            s(),
+            q("set search_path = b"),
+            s(),
+            q("reset search_path"),
+            s(),
+        ],
         vec![prepare(EPOCH), local(), s(), s(), q("commit"), s(), q("show timezone")],
         vec![prepare(EPOCH), q("begin; select enter()"), s(), q("rollback"), s()],
         vec![prepare(EPOCH), x(bound("Asia/Tokyo").into_iter().chain(use_s()).chain([sync()]))],

@@ -102,7 +102,8 @@ impl Analysis {
             self.expects_set_clause |= matches!(name.as_str(), "update" | "alter");
             let changes_role = match name.as_str() {
                 "create" | "alter" | "drop" => tokens.is(at + 1, &["role", "user", "group"]),
-                verb => matches!(verb, "grant" | "revoke"),
+                "grant" | "revoke" => !is_object_privilege(&tokens, at),
+                _ => false,
             };
             self.effects.insert_if(changes_role, E::ChangesRoles);
             match name.as_str() {
@@ -410,6 +411,9 @@ impl Analysis {
         self.effects.insert_if(!is_known && COMMIT_SCOPE.starts_with(prefix), E::MaySetScope);
         let may_be_level = !is_known && "client_min_messages".starts_with(prefix);
         self.effects.insert_if(may_be_level, E::SuppressesWarnings);
+        let affects_literals = parse_settings::change(name.as_bytes()) == Change::Literals;
+        self.effects
+            .insert_if(is_known && affects_literals && !name.contains('.'), E::SetsLiterals);
         match (is_local, is_known) {
             // A rollback does not restore the seed.
             _ if name == "seed" => self.effects.insert(&[E::Holds, E::HoldsUnlisted]),
@@ -441,6 +445,12 @@ impl Analysis {
             }
         }
     }
+}
+
+/// Whether the GRANT or REVOKE at a position names an object other than a database.
+fn is_object_privilege(tokens: &Tokens<'_>, at: usize) -> bool {
+    let mut statement = (at..tokens.len()).take_while(|at| !tokens.is(*at, &[";"]));
+    statement.any(|at| tokens.is(at, &["on"]) && !tokens.is(at + 1, &["database"]))
 }
 
 /// Whether a string starts like an SQL command. A single word is more likely a value, such as that of TG_OP.

@@ -47,6 +47,8 @@ pub enum Effect {
     SetsLocally,
     /// That parameter may affect how the transaction's further statements are parsed.
     SetsParsing,
+    /// Changes a parameter that affects how literals are read, such as the time zone.
+    SetsLiterals,
     /// Creates a temporary relation, which can hide a permanent one.
     CreatesTemporary,
     /// Sets `client_min_messages` to `error`, or a parameter whose computed name may be that.

@@ -131,6 +131,7 @@ fn routines_that_change_roles_or_set_sequences_are_recognized() {
         ("begin execute format('revoke %I from %I', a, b); end", (true, false)),
         ("begin q := 'alter user ' || a || b; execute q; end", (true, false)),
         ("begin execute format('select setval(%L, %s)', a, b); end", (false, true)),
+        ("begin q := 'grant select on ' || a || ' to b'; execute q; end", (false, false)),
         ("begin set role a; grant select on t to a; perform nextval('s'); end", (false, false)),
     ] {
         let effects = Analysis::of_routine(body).effects;
@@ -287,6 +288,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
             (Flags::MAY_SET, E::Sets),
             (Flags::SETS_LOCALLY, E::SetsLocally),
             (Flags::SETS_LOCALLY, E::SetsParsing),
+            (Flags::SETS_LOCALLY.with(Flags::MAY_SET), E::SetsLiterals),
             (Flags::SETS_SCOPE, E::SetsScope),
             (Flags::MAY_HOLD, E::Holds),
             (Flags::MAY_HOLD, E::CreatesTemporary),

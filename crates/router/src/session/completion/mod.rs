@@ -59,7 +59,7 @@ impl Completion {
         if traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) {
             self.publication.note_databases(context, text);
         }
-        if self.publication.note_statement(settings) {
+        if self.publication.note_statement(settings, text) {
             // The changes are cleared only when no request is in progress.
             pacing.pause_after_request();
         }

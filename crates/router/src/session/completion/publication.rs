@@ -11,7 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use synapsedb_cluster::replication_service::PolledChanges;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::{Effect, Item};
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::traits::{Flags, contains};
 
 use crate::config::Endpoint;
 use crate::route::cluster::Cluster;
@@ -20,9 +20,16 @@ use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
 
+/// What the source of a routine contains if it may change a role or set a sequence.
+const CHANGES: [&str; 5] = ["setval", "role ", "user ", "grant ", "revoke "];
+
 /// The changes of a session's current transaction, and their publication.
 #[derive(Default)]
-pub(crate) struct Publication(Option<Box<Pending>>);
+pub(crate) struct Publication {
+    pending: Option<Box<Pending>>,
+    /// The transaction has defined code that mentions such a change.
+    defines_change: bool,
+}
 
 #[derive(Default)]
 struct Pending {
@@ -33,6 +40,8 @@ struct Pending {
     has_completed: bool,
     /// That statement was a COMMIT, which another transaction may follow in the same request.
     has_committed: bool,
+    /// The last statement has rolled back the request's only transaction, or a savepoint.
+    is_rolled_back: bool,
     /// The transaction was prepared, so its changes of roles cannot be published yet.
     is_prepared: bool,
     /// The rest of the server's response waits for it. Its result is the warnings for the client.
@@ -43,12 +52,13 @@ struct Pending {
 
 impl Publication {
     /// Records the current statement, which is about to run. Returns whether the transaction has such changes.
-    pub(super) fn note_statement(&mut self, settings: &ClientSettings) -> bool {
+    pub(super) fn note_statement(&mut self, settings: &ClientSettings, text: &[u8]) -> bool {
         let current = settings.effects.current();
         // No catalog contains the routines that the transaction itself defines.
-        let calls_new_code = current.is_stale
-            && current.traits.has(Flags::CALLS)
-            && (settings.traits() | current.traits).has(Flags::DEFINES);
+        self.defines_change |= current.traits.has(Flags::DEFINES)
+            && CHANGES.iter().any(|words| contains(text, words.as_bytes()));
+        let calls_new_code =
+            self.defines_change && current.is_stale && current.traits.has(Flags::CALLS);
         if calls_new_code || current.effects.has(&[Effect::ChangesRoles]) {
             self.changes().globals = true;
         }
@@ -63,7 +73,7 @@ impl Publication {
                 || current.is_provisional
                 || current.effects.has(&[Effect::DrawsAny, Effect::Unknown]);
         }
-        self.0.is_some()
+        self.pending.is_some()
     }
 
     /// Records the databases of `GRANT` or `REVOKE … ON DATABASE` and `ALTER ROLE … IN DATABASE`.
@@ -78,7 +88,10 @@ impl Publication {
             if is_named {
                 let state = context.cluster().state.borrow();
                 let named = state.databases.existing.values().filter(|one| is(word, &one.name));
-                self.0.get_or_insert_default().databases.extend(named.map(|one| one.name.clone()));
+                self.pending
+                    .get_or_insert_default()
+                    .databases
+                    .extend(named.map(|one| one.name.clone()));
                 self.changes().globals = true;
             }
             is_named |= is(word, "database") && (is(previous, "on") || is(previous, "in"));
@@ -91,15 +104,16 @@ impl Publication {
         if body.ends_with(b" ROLE\0") {
             self.changes().globals = true;
         }
-        if let Some(pending) = &mut self.0 {
+        if let Some(pending) = &mut self.pending {
             pending.has_completed = true;
             pending.has_committed |= body == b"COMMIT\0";
+            pending.is_rolled_back = body == b"ROLLBACK\0" && !pending.has_committed;
             pending.is_prepared |= body == b"PREPARE TRANSACTION\0";
         }
     }
 
     fn changes(&mut self) -> &mut PolledChanges {
-        &mut self.0.get_or_insert_default().changes
+        &mut self.pending.get_or_insert_default().changes
     }
 
     /// Takes the status of a ReadyForQuery. Returns whether it must be processed again after [`Self::poll`].
@@ -109,7 +123,8 @@ impl Publication {
         server: &Connection,
         status: u8,
     ) -> bool {
-        let Some(pending) = &mut self.0 else { return false };
+        let Some(pending) = &mut self.pending else { return false };
+        pending.changes.globals &= !(pending.is_rolled_back && status == b'I');
         let has_ended = status == b'I' || pending.has_committed;
         if !pending.has_completed || !has_ended || pending.changes.is_empty() {
             return false;
@@ -121,7 +136,7 @@ impl Publication {
 
     /// Waits for the agent, if it was asked. Returns whether it was.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let Some(pending) = &mut self.0 else { return Poll::Ready(false) };
+        let Some(pending) = &mut self.pending else { return Poll::Ready(false) };
         let Some(call) = &mut pending.call else { return Poll::Ready(false) };
         pending.warnings = Some(ready!(call.as_mut().poll(cx)));
         pending.call = None;
@@ -130,19 +145,21 @@ impl Publication {
 
     /// Publishes the changes of a transaction that the router has ended itself, before it generates the response.
     pub(crate) async fn complete(&mut self, context: &SessionContext, server: &Connection) {
-        if let Some(call) = self.0.take().and_then(|mut pending| pending.publish(context, server)) {
-            self.0.get_or_insert_default().warnings = Some(call.await);
+        if let Some(call) =
+            self.pending.take().and_then(|mut pending| pending.publish(context, server))
+        {
+            self.pending.get_or_insert_default().warnings = Some(call.await);
         }
     }
 
     /// The warnings that precede the current ReadyForQuery.
     pub(crate) fn take_warnings(&mut self) -> Option<Vec<u8>> {
-        self.0.as_mut()?.warnings.take()
+        self.pending.as_mut()?.warnings.take()
     }
 
     /// No request is in progress, and no transaction is open.
     pub(crate) fn clear(&mut self) {
-        self.0 = None;
+        *self = Self::default();
     }
 }
 

@@ -352,8 +352,10 @@ impl Session {
                     // A function may have written, which the statements do not show.
                     self.settings.add_traits(Flags::WRITES);
                     self.routing.note_write(true);
+                    Box::pin(self.completion.publication.complete(&self.context, server)).await;
+                } else {
+                    self.completion.publication.clear();
                 }
-                Box::pin(self.completion.publication.complete(&self.context, server)).await;
                 let messages = self.commit.respond(
                     &mut self.client,
                     &mut self.statements,

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use synapsedb_pg::sql::effects::{Effect, Effects, Item};
+use synapsedb_pg::sql::parse_settings::{self, Change};
 use synapsedb_pg::sql::set_targets::{self, Target};
 use synapsedb_pg::sql::traits::{Flags, contains};
 use synapsedb_pg::sql::{commits, effects, session_scope};
@@ -87,23 +88,28 @@ impl CustomSettings {
     }
 
     /// Records the parameters whose names are in a Bind. `parse` is the body of its Parse after the statement's name.
+    /// Returns whether one of them may affect how literals are read.
     pub(crate) fn note_bound_names(
         &mut self,
         text: &[u8],
         traits: Flags,
         parse: &[u8],
         bind: &[u8],
-    ) {
-        let values = Parameters::of(parse, bind).0;
+    ) -> bool {
+        let (values, mut affects_literals) = (Parameters::of(parse, bind).0, false);
         for target in set_targets::of(text) {
             if let Target::Bound(position) = target {
                 let name = values.get(position).and_then(|it| str::from_utf8(it.value?).ok());
+                affects_literals |= name.is_none_or(|it| {
+                    !it.contains('.') && parse_settings::change(it.as_bytes()) == Change::Literals
+                });
                 self.note_target(
                     name.map_or(Target::Unreadable, |it| Target::Name(it.to_ascii_lowercase())),
                     traits,
                 );
             }
         }
+        affects_literals
     }
 
     fn note_target(&mut self, target: Target, traits: Flags) {

@@ -68,7 +68,12 @@ impl ParseState {
 
     /// Stored code may have changed the context.
     pub(crate) fn note_unknown_change(&mut self) {
-        (self.local, self.changes_literals) = (Some(LocalChange::Unknown), true);
+        self.local = Some(LocalChange::Unknown);
+    }
+
+    /// Stored code or a bound parameter name may have changed how literals are read.
+    pub(crate) fn note_literal_change(&mut self) {
+        self.changes_literals = true;
     }
 
     /// Records a statement that may change how later statements are parsed.
@@ -84,11 +89,10 @@ impl ParseState {
         if !sets && !returns {
             return;
         }
-        let change = match seen.has(Flags::SETS_UNNAMED) || returns {
-            true => Change::Literals,
-            false => parse_settings::change(text),
-        };
-        self.changes_literals |= sets && change == Change::Literals;
+        let named = parse_settings::change(text);
+        self.changes_literals |= sets && named == Change::Literals;
+        let change =
+            if seen.has(Flags::SETS_UNNAMED) || returns { Change::Literals } else { named };
         let is_known = !returns
             && !seen.has(Flags::SETS_UNNAMED.with(Flags::CALLS))
             && text.len() <= TEXT_BYTES_MAX;
@@ -161,8 +165,10 @@ impl ParseState {
 
     /// Whether a statement was prepared in the current context.
     pub(crate) fn is_current(&self, statement: &Statement, server: &Connection) -> bool {
-        if self.misreads_literals(statement) {
-            return statement.literals.are_preserved_on(server);
+        if statement.literals.are_preserved_on(server) {
+            return true;
+        } else if self.misreads_literals(statement) {
+            return false;
         }
         match (self.current(Some(server)), &statement.meaning) {
             (Some(now), Some(then)) => Rc::ptr_eq(now, then),

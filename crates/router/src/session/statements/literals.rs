@@ -15,7 +15,7 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::SessionStatements;
 use super::inherited_plans::DISCARD_PLANS;
-use super::shared::{ParseContext, Statement, Statements};
+use super::shared::{ParseContext, Statement};
 use crate::servers::connection::{self, Connection};
 use crate::session::context::SessionContext;
 use crate::session::upstream::Forwarder;
@@ -78,7 +78,7 @@ impl SessionStatements {
     }
 
     /// Whether a hidden row contains saved settings. They are the original settings of a new statement.
-    pub(crate) fn takes_saved_settings(&self, statements: &Statements, body: &[u8]) -> bool {
+    pub(crate) fn takes_saved_settings(&self, context: &SessionContext, body: &[u8]) -> bool {
         if !body.get(6..).is_some_and(|values| values.starts_with(TAG.as_bytes())) {
             return false;
         }
@@ -87,7 +87,16 @@ impl SessionStatements {
             && let Some(statement) = self.named.values().find(|it| id.parse() == Ok(it.id))
             && let Ok(settings) = serde_json::from_slice(&hex::decode(json).unwrap_or_default())
         {
-            statement.literals.note_context(&statements.meaning(settings));
+            let current = context.worker.statements.meaning(settings);
+            // Under another search path or role, the statement has been read with the current settings.
+            statement.literals.context.borrow_mut().take_if(|original| {
+                ["search_path", "role"].into_iter().any(|name| {
+                    let initial = context.baseline.initial.get(name);
+                    original.settings.get(name).or(initial)
+                        != current.settings.get(name).or(initial)
+                })
+            });
+            statement.literals.note_context(&current);
         }
         true
     }

@@ -23,8 +23,10 @@ impl Forwarder<'_, '_> {
         let bind = self.received(self.at, length);
         self.settings.custom.guess_names(bind, self.settings.effects.current());
         let text = statements::text(parse);
-        if traits.has(Flags::SETS_UNNAMED) {
-            self.settings.custom.note_bound_names(text, traits, parse, bind);
+        if traits.has(Flags::SETS_UNNAMED)
+            && self.settings.custom.note_bound_names(text, traits, parse, bind)
+        {
+            self.settings.parse_state.note_literal_change();
         }
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);

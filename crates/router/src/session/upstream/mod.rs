@@ -405,6 +405,9 @@ impl<'a> Forwarder<'a, '_> {
             if current.effects.has(&[Effect::SetsParsing]) {
                 parse_state.note_unknown_change();
             }
+            if current.effects.has(&[Effect::SetsLiterals]) {
+                parse_state.note_literal_change();
+            }
             custom.note_effects(&current.effects);
             self.commit.note_effects(&current.effects);
         }
