@@ -297,6 +297,9 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         ] {
             lexical.insert_if(traits.has(flag), effect);
         }
+        // The router recognizes these statements by their command tags.
+        let statements = crate::sql::split_accepted(&text).unwrap_or_default();
+        lexical.insert_if(statements.iter().any(|it| it.tag.ends_with(" ROLE")), E::ChangesRoles);
         for name in set_targets::of(text.as_bytes()).into_iter().filter_map(|it| it.custom_name()) {
             lexical.insert_item(Item::Setting(name.into()));
         }
