@@ -117,9 +117,8 @@ async fn a_role_change_that_cannot_be_published_gets_a_warning() {
     let text = psql(&endpoint, "create role late");
     assert!(text.contains("WARNING:  the change of a role"), "{text}");
     // Other transactions do not wait for the agent.
-    endpoint.sql("create table versions (version text primary key)").await;
     for sql in [
-        "begin; create view v as select 1; insert into versions (version) values ('1'); commit",
+        "create temp table t (id int); create temp view v as select 1; insert into t (id) values (1)",
         "begin; create role undone; rollback",
     ] {
         let text = psql(&endpoint, sql);

@@ -294,6 +294,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
             (Flags::MAY_HOLD, E::CreatesTemporary),
             (Flags::MAY_RELEASE, E::Releases),
             (Flags::WRITES, E::Writes),
+            (Flags::CHANNELS, E::UsesChannels),
         ] {
             lexical.insert_if(traits.has(flag), effect);
         }
