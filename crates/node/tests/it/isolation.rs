@@ -263,6 +263,13 @@ async fn a_query_commits_the_statements_that_precede_it_without_a_sync() {
         assert_eq!(x([sync()]).on(&mut client).await, ["Z I"]);
         assert_eq!(other.value("select count(*) from t").await, count, "{query}");
     }
+    client.value("begin").await;
+    let query = raw(b'Q', b"insert into t values (5)\0");
+    let response =
+        x([parse("", "commit"), bind("", &[]), execute("", 0), query]).on(&mut client).await;
+    assert_eq!(response, ["1", "2", "C COMMIT", "C INSERT 0 1", "Z I"]);
+    x([sync()]).on(&mut client).await;
+    assert_eq!(other.value("select max(v) from t").await, "5");
     let begin = raw(b'Q', b"begin isolation level serializable\0");
     let setup = x([parse("", "set lock_timeout = 5000"), bind("", &[]), execute("", 0), begin]);
     assert_eq!(setup.on(&mut client).await, ["1", "2", "C SET", "C BEGIN", "Z T"]);

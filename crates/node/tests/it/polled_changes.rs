@@ -6,6 +6,8 @@ use synapsedb_dev::{Cluster, eventually};
 use crate::NOTICED;
 use crate::not_replicated::{psql, superuser};
 use crate::orphans::bank::{Bank, deposit};
+use crate::router_transparency::script::{bind, execute, parse, sync, x};
+use crate::router_transparency::wire::Wire;
 
 /// Runs requests at the write endpoint, and kills the primary directly after the last response.
 /// Returns the write endpoint once another node is the primary.
@@ -111,11 +113,20 @@ async fn a_role_change_that_cannot_be_published_gets_a_warning() {
     let text = psql(&endpoint, "begin; create role prepared; prepare transaction 'role'");
     assert!(text.contains("WARNING:  the change of a role"), "{text}");
     endpoint.sql("rollback prepared 'role'").await;
+    let setup = "create function add_role() returns int language plpgsql as 'begin create role limited; return 1; end';
+        create role loader login superuser password 'loader'; alter role loader set synchronous_commit = local";
+    endpoint.sql(setup).await;
     // An open transaction holds this lock once its DDL has referred to a new role.
     let blocker = primary.session().await;
     blocker.rows("select pg_advisory_lock(7305802114)").await.unwrap();
     let text = psql(&endpoint, "create role late");
     assert!(text.contains("WARNING:  the change of a role"), "{text}");
+    let limited = x([parse("", "select add_role()"), bind("", &[]), execute("", 1), sync()]);
+    let response = limited.on(&mut Wire::login(&endpoint, &[]).await.0).await;
+    assert!(response.concat().contains("the change of a role"), "{response:?}");
+    let loader =
+        Server { user: "loader".to_owned(), password: "loader".to_owned(), ..endpoint.clone() };
+    assert_eq!(psql(&loader, "create role unconfirmed"), "CREATE ROLE\n");
     // Other transactions do not wait for the agent.
     for sql in [
         "create temp table t (id int); create temp view v as select 1; insert into t (id) values (1)",

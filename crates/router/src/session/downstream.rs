@@ -27,6 +27,8 @@ use crate::wire::splice::Splice;
 
 /// Longer messages are forwarded without being examined.
 const EXAMINED_BYTES_MAX: usize = 64 * 1024;
+/// It replaces CommandComplete if an Execute has reached its row limit.
+const PORTAL_SUSPENDED: u8 = b's';
 
 /// The result of processing server input.
 pub(crate) struct Output<'a> {
@@ -173,6 +175,10 @@ impl ResponseForwarder<'_> {
             backend::READY_FOR_QUERY => self.ready(server, body.first().copied().unwrap_or(b'I')),
             backend::NOTICE_RESPONSE => self.notice(body),
             backend::COMMAND_COMPLETE => self.completed(server, body),
+            PORTAL_SUSPENDED => {
+                self.completion.publication.note_completion(b"");
+                Action::Pass
+            }
             backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => {
                 let done = server.expected.completed();
                 if done.is_name {
@@ -591,6 +597,7 @@ fn is_examined(tag: u8) -> bool {
         tag,
         backend::READY_FOR_QUERY
             | backend::COMMAND_COMPLETE
+            | PORTAL_SUSPENDED
             | backend::PARSE_COMPLETE
             | backend::CLOSE_COMPLETE
             | backend::ERROR_RESPONSE

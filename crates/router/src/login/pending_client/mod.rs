@@ -183,10 +183,16 @@ impl PendingClient {
         {
             permission::wait_for_resume(&worker, &account).await?;
         }
+        // Only this node was asked about such a role, so it does not show whether its settings have changed.
+        let cluster = &worker.routes.cluster;
+        let may_be_outdated = role.is_local
+            && !account.is_held()
+            && cluster.state.borrow().primary != Some(cluster.own);
         let wish = first_connection::ConnectionRequest {
             endpoint: self.endpoint,
             startup_settings: &startup.settings,
-            known: lookup.roles().all(|role| role.may_login && role.may_connect),
+            known: !may_be_outdated
+                && lookup.roles().all(|role| role.may_login && role.may_connect),
             replicates: startup.replicates(),
             has_login_trigger: role.has_login_trigger,
         };

@@ -99,8 +99,8 @@ impl Publication {
         }
     }
 
-    /// Takes the body of a CommandComplete.
-    pub(super) fn note_completion(&mut self, body: &[u8]) {
+    /// Takes the body of a CommandComplete or PortalSuspended.
+    pub(crate) fn note_completion(&mut self, body: &[u8]) {
         if body.ends_with(b" ROLE\0") {
             self.changes().globals = true;
         }
@@ -199,9 +199,11 @@ impl Pending {
 /// Whether the session's commits are meant to survive a failover.
 fn expects_quorum(context: &SessionContext, server: &Connection) -> bool {
     let Some(replication) = &context.cluster().replication else { return false };
+    let name = "synchronous_commit";
+    let level = server.applied.get(name).or_else(|| server.defaults.as_ref()?.get(name));
     context.route().to == Endpoint::Write
         && context.cluster().has_several_nodes()
-        && match server.applied.get("synchronous_commit").map(String::as_str) {
+        && match level.map(String::as_str) {
             Some("local" | "off") => false,
             Some(_) => true,
             None => replication.promises_quorum(),

@@ -7,6 +7,7 @@ use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::{Forwarder, Step};
+use crate::session::commit::endpoint_marker::Plan;
 use crate::session::routing::router_settings::raise;
 
 const FIRST_AFFECTED_VERSION: u32 = 18;
@@ -27,10 +28,13 @@ impl Forwarder<'_, '_> {
         &mut self,
         text: &[u8],
         seen: Flags,
+        plan: Option<Plan>,
         length: usize,
     ) -> Result<Vec<u8>, Step> {
+        // After a COMMIT, only the statement that opens a bracket begins another transaction.
+        let is_open = self.commit.marking.has_executed() || plan == Some(Plan::Bracket);
         // BEGIN adopts the transaction, and may have to precede its snapshot.
-        if !self.would_not_commit() || seen.has(Flags::BEGIN) {
+        if !is_open || !self.would_not_commit() || seen.has(Flags::BEGIN) {
             return Ok(Vec::new());
         }
         match commits::texts(text).next() {

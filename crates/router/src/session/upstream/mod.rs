@@ -342,7 +342,7 @@ impl<'a> Forwarder<'a, '_> {
         if plan == Some(Plan::Wait) {
             return self.wait();
         }
-        let prefix = match self.prefix_without_sync(text, seen, length) {
+        let prefix = match self.prefix_without_sync(text, seen, plan, length) {
             Ok(prefix) => prefix,
             Err(step) => return step,
         };
