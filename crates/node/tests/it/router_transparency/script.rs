@@ -287,10 +287,13 @@ async fn play((server, startup, own): Place<'_>, steps: &[Step]) -> Vec<Vec<Stri
             others.turn().await;
         }
         wire.send(&step.bytes).await;
-        let answer = match step.ends {
+        let mut answer = match step.ends {
             Ends::Ready(count) => wire.answer(count).await,
             Ends::Tag(tag) => wire.until(tag).await,
         };
+        // These tests use local databases, of which the router warns on purpose (see `not_replicated`).
+        answer
+            .retain(|line| !line.contains("is not replicated: the table exists on this node only"));
         answers.push(answer);
     }
     others.leave().await;
