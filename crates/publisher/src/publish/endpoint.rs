@@ -24,6 +24,8 @@ pub(super) struct EndpointMarks {
     is_exempt: bool,
     /// Whether it has changed anything replicated besides the agents' own tables.
     pub(super) has_client_change: bool,
+    /// Whether the agent waits for its quorum, to confirm earlier commits.
+    pub(super) is_confirmation: bool,
     /// Whether it resolves an orphan.
     pub(super) is_replay: bool,
     /// Where it was prepared, if it was.
@@ -43,6 +45,7 @@ impl EndpointMarks {
             is_applied_class: false,
             is_exempt: false,
             has_client_change: false,
+            is_confirmation: false,
             is_replay: false,
             prepared_at: None,
         })
@@ -52,7 +55,7 @@ impl EndpointMarks {
     pub(super) fn begin(&mut self, commit_lsn: Lsn) {
         (self.is_in_range, self.marked) = (self.ranges.contains(commit_lsn), None);
         (self.is_applied_class, self.is_exempt, self.is_replay) = (false, false, false);
-        (self.prepared_at, self.has_client_change) = (None, false);
+        (self.prepared_at, self.has_client_change, self.is_confirmation) = (None, false, false);
     }
 
     /// The transaction is the agent's own, so no range applies to it.
@@ -83,7 +86,8 @@ impl EndpointMarks {
 
     /// Whether the session of the transaction may be waiting for other members.
     pub(super) fn may_wait(&self) -> bool {
-        self.marked.map_or(self.is_in_range, |marked| marked == CommitDurability::Members)
+        self.is_confirmation
+            || self.marked.map_or(self.is_in_range, |marked| marked == CommitDurability::Members)
     }
 
     /// Whether the session of the transaction may be waiting until other members have applied it. Peers then stop

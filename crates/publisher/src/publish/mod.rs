@@ -559,6 +559,9 @@ impl<'a> Publisher<'a> {
                 match (prefix, transactional) {
                     (outcome::PREFIX, _) => self.mark(body)?,
                     (endpoint::PREFIX, true) => self.endpoint.mark(lsn, content),
+                    ("synapsedb.flush", true) => {
+                        self.endpoint.is_confirmation = content == b"quorum"
+                    }
                     (endpoint_ranges::PREFIX, false) => {
                         self.endpoint.ranges.message(lsn, content)?
                     }
