@@ -41,6 +41,7 @@ fn run(program: &str, server: &Server, arguments: &[&str]) {
         line.contains("role") && line.contains("already exists")
             || line.contains("is unlogged")
             || line.contains("too few values")
+            || line.contains("which every node evaluates separately")
             || !line.contains("WARNING") && !line.contains("ERROR")
     };
     assert!(output.status.success() && errors.lines().all(is_expected), "{arguments:?}: {errors}");
