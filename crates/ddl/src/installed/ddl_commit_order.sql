@@ -18,8 +18,9 @@ create unlogged sequence if not exists synapsedb.last_revocation;
 create or replace function synapsedb.lock_ddl_commits(is_exclusive boolean) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 declare
-    deadline constant timestamptz := clock_timestamp()
-        + least(current_setting('deadlock_timeout')::interval, nullif(current_setting('lock_timeout'), '0')::interval);
+    deadline constant timestamptz := clock_timestamp() + least(current_setting('deadlock_timeout')::interval,
+        nullif(current_setting('lock_timeout'), '0')::interval,
+        nullif(current_setting('statement_timeout'), '0')::interval / 2);
 begin
     loop
         exit when current_setting('synapsedb.is_unordered', true) = 'on';

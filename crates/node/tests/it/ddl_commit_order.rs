@@ -122,9 +122,13 @@ async fn a_grant_on_all_tables_finds_the_same_tables_on_all_nodes() {
     // A transaction that stays open delays other DDL only for a limited time.
     let open = cluster.write_endpoint().session().await;
     open.rows("begin; revoke select on all tables in schema public from public").await.unwrap();
-    let text =
-        output(&cluster, "set lock_timeout = 100; create table u (id int primary key)").await;
-    assert!(text.contains("could not wait for a concurrent transaction"), "{text}");
+    for sql in [
+        "set lock_timeout = 100; create table u (id int primary key)",
+        "create schema other; set statement_timeout = '6s'; grant select on all tables in schema other to public",
+    ] {
+        let text = output(&cluster, sql).await;
+        assert!(text.contains("could not wait for a concurrent transaction"), "{sql}: {text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
