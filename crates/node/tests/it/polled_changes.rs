@@ -1,5 +1,8 @@
 //! Changes of roles and sequences, which logical decoding omits, survive a failover once they are acknowledged.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use synapsedb_dev::client::Server;
 use synapsedb_dev::{Cluster, eventually};
 
@@ -137,6 +140,35 @@ async fn a_role_change_that_cannot_be_published_gets_a_warning() {
     }
     drop(blocker);
     bank.all_show("select to_regrole('late')", &["late"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_role_changes_share_the_wait_for_an_open_transaction() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = superuser(&bank, bank.endpoint(primary)).await;
+    let mut sessions = Vec::new();
+    for _ in 0..8 {
+        sessions.push(endpoint.session().await);
+    }
+    let blocker = primary.session().await;
+    blocker.rows("select pg_advisory_lock(7305802114)").await.unwrap();
+    let changes = sessions.iter().enumerate().map(async |(number, session)| {
+        session.rows(&format!("create role waiting_{number}")).await.unwrap();
+    });
+    let (observer, mut attempts) = (primary.agent_server().session().await, BTreeSet::new());
+    let observe = async {
+        let waiting = "select query_start from pg_stat_activity
+            where application_name ~ 'publication' and wait_event = 'advisory'";
+        loop {
+            attempts.extend(observer.rows(waiting).await.unwrap());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! { _ = futures_util::future::join_all(changes) => {}, () = observe => {} }
+    assert!((1..=4).contains(&attempts.len()), "{attempts:?}");
+    drop(blocker);
+    bank.all_show("select count(*) from pg_roles where rolname ~ '^waiting_'", &["8"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,6 +10,7 @@ use synapsedb_pg::client::Client;
 use tokio::runtime;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 
 use super::Subsystems;
 
@@ -35,6 +36,8 @@ struct Session {
     confirmed: Option<Instant>,
     /// The same for the changes of global objects.
     confirmed_globals: Option<Instant>,
+    /// The start of the last attempt that timed out on a lock. Earlier callers do not repeat the wait.
+    blocked_globals: Option<Instant>,
 }
 
 impl Publication {
@@ -80,12 +83,13 @@ async fn publish_locally(parts: &Subsystems, changes: &PolledChanges) -> Result<
 /// Waits until a quorum has all earlier commits, and optionally the current global objects.
 async fn confirm(parts: &Subsystems, with_globals: bool) -> Result<()> {
     let (asked, mut session) = (Instant::now(), parts.publication.session.lock().await);
-    let Session { client, confirmed, confirmed_globals } = match &mut *session {
+    let Session { client, confirmed, confirmed_globals, blocked_globals } = match &mut *session {
         Some(open) if !open.client.is_closed() => open,
         closed => closed.insert(Session {
             client: parts.recent.node.sql_with("publication", SETTINGS).await?,
             confirmed: None,
             confirmed_globals: None,
+            blocked_globals: None,
         }),
     };
     if Some(asked) < if with_globals { *confirmed_globals } else { *confirmed } {
@@ -93,7 +97,12 @@ async fn confirm(parts: &Subsystems, with_globals: bool) -> Result<()> {
     }
     let started = Instant::now();
     if with_globals {
-        client.batch_execute(PUBLISH_GLOBALS).await.context("could not publish the roles")?;
+        ensure!(Some(asked) >= *blocked_globals, "another transaction has locked the roles");
+        let published = client.batch_execute(PUBLISH_GLOBALS).await;
+        if published.as_ref().is_err_and(|it| it.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
+            *blocked_globals = Some(started);
+        }
+        published.context("could not publish the roles")?;
     }
     parts.durability.expect_waiting();
     let row = client.query_one_again(include_str!("sql/confirm_commits.sql"), &[]).await?;
