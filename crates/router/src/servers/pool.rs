@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 
 use super::Servers;
 use super::account::Account;
@@ -69,6 +69,10 @@ pub(crate) struct Pool {
     pub(crate) lent: Rc<Cell<u64>>,
     /// The shared listener of the pool's clients.
     listener: Mutex<Option<Rc<SharedListener>>>,
+    /// A pool of one connection for brief requests, which exists after this pool has stalled.
+    reserve: RefCell<Option<Rc<Pool>>>,
+    is_reserve: bool,
+    stalled: Notify,
 }
 
 /// What a connection is opened for.
@@ -113,6 +117,9 @@ impl Pool {
             reduced_size: Cell::new(None),
             lent: servers.lent(address.node),
             listener: Mutex::default(),
+            reserve: RefCell::default(),
+            is_reserve: false,
+            stalled: Notify::new(),
             address,
         }
     }
@@ -174,6 +181,43 @@ impl Pool {
         poll_fn(|cx| waiter.poll_grant(cx)).await
     }
 
+    /// Like [`wait`](Self::wait) for a request that leaves no transaction open, and also returns the connection's pool.
+    ///
+    /// The thread that waits for the response may be the one that must end the transactions on all connections. The
+    /// reserve therefore serves the request if no connection returns.
+    pub(crate) async fn wait_briefly(
+        self: &Rc<Self>,
+        claim: &Claim,
+        timeout: Duration,
+    ) -> Result<(Box<Connection>, Rc<Self>), CheckoutError> {
+        let from_reserve = async {
+            if self.reserve.borrow().is_none() || !self.is_stalled() {
+                self.stalled.notified().await;
+            }
+            let (servers, account) = (self.servers.upgrade()?, self.account.upgrade()?);
+            let reserve = Rc::clone(self.reserve.borrow_mut().get_or_insert_with(|| {
+                let pool = Self::new(&servers, &account, Rc::clone(&self.address));
+                Rc::new(Self { is_reserve: true, ..pool })
+            }));
+            Some((reserve.wait(claim, timeout).await.ok()?, reserve))
+        };
+        tokio::select! {
+            biased;
+            server = self.wait(claim, timeout) => Ok((server?, Rc::clone(self))),
+            Some(found) = from_reserve => Ok(found),
+        }
+    }
+
+    pub(crate) fn is_reserve(&self) -> bool {
+        self.is_reserve
+    }
+
+    /// Whether all connections are in use, and none has returned for an interval.
+    fn is_stalled(&self) -> bool {
+        self.idle.borrow().is_empty()
+            && self.slots.held_for(WATCH_INTERVAL).len() >= self.size_max()
+    }
+
     /// Releases a checked-out connection that is idle and outside a transaction.
     pub(crate) fn give_back(self: &Rc<Self>, server: Box<Connection>) {
         self.give_back_at(server, Instant::now());
@@ -223,6 +267,9 @@ impl Pool {
                 while !pool.waiting.is_empty() || Instant::now() < until {
                     tokio::time::sleep(WATCH_INTERVAL).await;
                     pool.serve_waiting();
+                    if pool.is_stalled() {
+                        pool.stalled.notify_waiters();
+                    }
                     let waiting = pool.waiting.len();
                     pool.expire_waits();
                     if pool.waiting.len() < waiting {
@@ -475,7 +522,8 @@ impl Pool {
             Some((size, since)) if since.elapsed() < BACKOFF => return size,
             Some(_) | None => self.reduced_size.set(None),
         }
-        let size = self.account.upgrade().map_or(1, |account| account.pooling.get().size);
+        let account = self.account.upgrade().filter(|_| !self.is_reserve);
+        let size = account.map_or(1, |account| account.pooling.get().size);
         self.servers.upgrade().map_or(1, |servers| servers.part_of(size).max(1))
             + self.extra_size.get()
     }
@@ -512,25 +560,30 @@ impl Pool {
             !unused
         };
         self.idle.borrow_mut().retain_mut(keep);
+        self.reserve.borrow_mut().take_if(|reserve| Rc::strong_count(reserve) == 1);
         self.serve_waiting();
     }
 
     /// Closes all idle connections, and the checked-out ones when they are released.
     pub(crate) fn renew(self: &Rc<Self>) {
         self.opened_after.set(Some(Instant::now()));
+        self.reserve.borrow().iter().for_each(Self::renew);
         self.sweep(Duration::ZERO, 0);
     }
 
     /// Closes the idle connections.
     pub(crate) fn close_idle(self: &Rc<Self>) {
         self.idle.borrow_mut().clear();
+        self.reserve.borrow().iter().for_each(Self::close_idle);
         self.sweep_listener();
         self.serve_waiting();
     }
 
     /// Visits the idle connections.
     pub(crate) fn each_idle(&self, mut look: impl FnMut(&Connection)) {
-        self.idle.borrow().iter().for_each(|server| look(server));
+        for pool in [self].into_iter().chain(self.reserve.borrow().as_deref()) {
+            pool.idle.borrow().iter().for_each(|server| look(server));
+        }
     }
 
     /// The shared listener, opened if there is none.
@@ -565,10 +618,11 @@ impl Pool {
     }
 
     pub(crate) fn counts(&self) -> Counts {
+        let reserve = self.reserve.borrow().as_deref().map(Self::counts).unwrap_or_default();
         Counts {
-            open: self.slots.open(),
-            idle: self.idle.borrow().len(),
-            connecting: self.connecting.borrow().len(),
+            open: self.slots.open() + reserve.open,
+            idle: self.idle.borrow().len() + reserve.idle,
+            connecting: self.connecting.borrow().len() + reserve.connecting,
             waiting: self.waiting.len(),
         }
     }

@@ -48,6 +48,11 @@ pub(crate) fn messages_of(mut request: &[u8]) -> impl Iterator<Item = (u8, &[u8]
     })
 }
 
+/// Whether the first request in `data` is complete, and only prepares, describes or closes statements.
+pub(crate) fn only_prepares(data: &[u8]) -> bool {
+    matches!(messages_of(data).find(|(tag, _)| !matches!(tag, b'P' | b'D' | b'C')), Some((b'S', _)))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -25,6 +25,7 @@ use crate::servers::traffic::Flow;
 use crate::session::commit::scope::ScopeState;
 use crate::session::routing::{prepared_transaction, router_settings};
 use crate::wire::messages::Failure;
+use crate::wire::request::only_prepares;
 
 /// The pool for a transaction, and an idle connection that still has to be configured.
 type Source = (Rc<Pool>, Option<Box<Connection>>);
@@ -36,6 +37,8 @@ impl Session {
         // A request whose server was lost gets no response that would end the pause.
         client.pacing.resume();
         routing.leave_home(context, shards);
+        let follows_parse =
+            std::mem::replace(&mut statements.is_only_preparing, only_prepares(&client.inbox));
         if split.is_active() {
             tokio::select! {
                 biased;
@@ -46,7 +49,7 @@ impl Session {
             // An advisory lock may have moved the previous transaction.
             context.entry.route.set(Route::at(context.entry.client.endpoint));
             if shards.is_distributed() && context.entry.client.endpoint == Endpoint::Write {
-                return Box::pin(self.check_out_at_owner()).await;
+                return Box::pin(self.check_out_at_owner(follows_parse)).await;
             }
         }
         self.check_out_routed().await
@@ -132,7 +135,7 @@ impl Session {
         self.context.entry.activity.set(Activity::Waiting);
         self.context.entry.asked.set(Some(since));
         match self.idle_or_next(&pool, idle).await {
-            Ok(server) if self.may_serve(endpoint, server.node()) => {
+            Ok((server, pool)) if self.may_serve(endpoint, server.node()) => {
                 if self.keeps_initial_values(&server) {
                     pool.give_back(server);
                     return Ok(None);
@@ -151,7 +154,7 @@ impl Session {
                 pool.give_back(server);
                 Ok(None)
             }
-            Ok(server) => {
+            Ok((server, pool)) => {
                 pool.give_back(server);
                 Ok(None)
             }
@@ -165,17 +168,23 @@ impl Session {
         }
     }
 
+    /// Returns a connection and its pool, which can be the reserve of `pool`.
     async fn idle_or_next(
         &self,
         pool: &Rc<Pool>,
         idle: Option<Box<Connection>>,
-    ) -> Result<Box<Connection>, CheckoutError> {
+    ) -> Result<(Box<Connection>, Rc<Pool>), CheckoutError> {
         if let Some(server) = idle {
-            return Ok(server);
+            return Ok((server, Rc::clone(pool)));
         }
         let (worker, claim) = (&self.context.worker, self.claim());
         let timeout = Duration::from_millis(worker.config().query_wait_timeout_ms);
-        let waiting = pool.wait(&claim, timeout);
+        let waiting = async {
+            match self.statements.is_only_preparing {
+                true => Box::pin(pool.wait_briefly(&claim, timeout)).await,
+                false => Ok((pool.wait(&claim, timeout).await?, Rc::clone(pool))),
+            }
+        };
         worker.routes.while_it_serves(self.context.route().to, &pool.address, waiting).await
     }
 
@@ -196,6 +205,10 @@ impl Session {
         }
         if self.context.entry.is_leaving.get() {
             self.context.entry.tell(EndRequest::Draining);
+        }
+        if pool.is_reserve() {
+            // A pipelined transaction must not occupy the reserve.
+            self.client.pacing.pause_after_request();
         }
         pool.lent.set(pool.lent.get() + 1);
         self.routing.stay_at(&self.context, server.node());
@@ -259,7 +272,7 @@ impl Session {
         let routes = &self.context.worker.routes;
         let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
             let pool = self.context.account.pool(&self.context.worker.servers, &address);
-            let server = self.idle_or_next(&pool, pool.take(&self.claim())).await?;
+            let (server, pool) = self.idle_or_next(&pool, pool.take(&self.claim())).await?;
             if !self.may_serve(endpoint, address.node) {
                 pool.give_back(server);
                 let (address, why) =

@@ -22,8 +22,14 @@ const BEGIN_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Checks out a connection at the write endpoint.
-    pub(super) async fn check_out_at_owner(&mut self) -> Result<Checkout, Failure> {
-        if !self.respond_to_begin() {
+    pub(super) async fn check_out_at_owner(
+        &mut self,
+        follows_parse: bool,
+    ) -> Result<Checkout, Failure> {
+        // A client that has just prepared its BEGIN will also block its thread to prepare the next statement, which
+        // must then not wait for a connection.
+        let is_first_use = follows_parse && self.client.inbox.first() == Some(&b'B');
+        if is_first_use || !self.respond_to_begin() {
             return self.check_out_for_first_key().await;
         }
         let next = std::future::poll_fn(|cx| self.poll_next_request(cx));

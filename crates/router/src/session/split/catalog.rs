@@ -195,9 +195,9 @@ impl CatalogLoader {
         let address = worker.routes.pick(endpoint, &ReadState::default())?;
         let pool = self.account.pool(&worker.servers, &address);
         let timeout = worker.servers.connect_timeout();
-        let mut server = match pool.take(&self.claim) {
-            Some(server) => server,
-            None => pool.wait(&self.claim, timeout).await.map_err(|error| match error {
+        let (mut server, pool) = match pool.take(&self.claim) {
+            Some(server) => (server, pool),
+            None => pool.wait_briefly(&self.claim, timeout).await.map_err(|error| match error {
                 CheckoutError::Connect(error) => anyhow!(error),
                 CheckoutError::Timeout { .. } | CheckoutError::StatementTimeout => {
                     anyhow!("all server connections are in use")

@@ -33,12 +33,15 @@ pub(crate) struct SessionStatements {
     pub(super) unnamed: UnnamedStatement,
     pub(super) preamble: PreambleState,
     pub(super) revalidation: Revalidation,
+    /// The request that began the latest checkout executes nothing.
+    pub(super) is_only_preparing: bool,
 }
 
 impl SessionStatements {
     pub(super) fn new(pid: u32) -> Self {
         let (named, preamble, revalidation) = Default::default();
-        Self { named, unnamed: UnnamedStatement::of(pid), preamble, revalidation }
+        let unnamed = UnnamedStatement::of(pid);
+        Self { named, unnamed, preamble, revalidation, is_only_preparing: false }
     }
 
     /// The text and the traits of a prepared statement.
