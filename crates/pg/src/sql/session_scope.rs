@@ -55,9 +55,19 @@ pub fn first_use_of_plans(text: &[u8]) -> Option<usize> {
             || has_verb(statement, &["create"]) && runs_code(statement)
             || has_verb(statement, &["alter", "create"])
                 && Tokens::of(statement).is(1, &["table", "domain", "index", "unique"])
-                && !contains(statement, b"concurrently")
+            || is_maintenance(statement)
     });
     first.map(|statement| statement.as_ptr().addr() - text.as_ptr().addr())
+}
+
+/// Whether a statement is a maintenance command or concurrent DDL. Most of them must be the first in their transaction.
+pub fn is_maintenance(statement: &[u8]) -> bool {
+    let is_concurrent = || {
+        let tokens = Tokens::of(statement);
+        (0..tokens.len()).any(|at| tokens.is(at, &["concurrently"]))
+    };
+    has_verb(statement, &["vacuum", "analyze", "analyse", "reindex", "cluster"])
+        || has_verb(statement, &["create", "alter", "drop"]) && is_concurrent()
 }
 
 /// Whether a query string contains LOCK, which must not be preceded by a statement that takes a snapshot.

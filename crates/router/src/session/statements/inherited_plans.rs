@@ -2,11 +2,13 @@
 //!
 //! The command takes a snapshot, so it cannot simply accompany every SET.
 
+use bytes::BufMut as _;
 use synapsedb_pg::sql::traits::Flags;
-use synapsedb_pg::sql::{schema_lock, session_scope};
+use synapsedb_pg::sql::{commits, schema_lock, session_scope};
 
 use crate::session::settings::leftover;
 use crate::session::upstream::Forwarder;
+use crate::wire::messages::HEADER_BYTES;
 
 pub(super) const DISCARD_PLANS: &str = "discard plans";
 
@@ -54,12 +56,36 @@ impl Forwarder<'_, '_> {
             self.run_once(DISCARD_PLANS);
         } else if self.is_busy() {
             return false;
-        } else if self.server.status == b'I'
-            || self.server.status == b'T' && !precedes_snapshot(head)
-        {
+        } else if !self.discards_inside_unexamined(head) {
             self.prelude(DISCARD_PLANS);
         }
         true
+    }
+
+    /// Whether DISCARD PLANS must be put inside such a Query, because nothing may precede its first statements.
+    pub(crate) fn discards_inside_unexamined(&self, head: &[u8]) -> bool {
+        self.server.usage.has_inherited_plans
+            && !self.client.inbox.is_batch_open()
+            && (self.server.status == b'E' || self.server.status == b'T' && precedes_snapshot(head))
+    }
+
+    /// Puts it into the received part of the current Query, which must be forwarded next.
+    pub(crate) fn discard_inside_unexamined(&mut self, head: &[u8], length: usize) {
+        let last = || {
+            let last = commits::full_texts(head).skip(1).last().filter(|it| !precedes_snapshot(it));
+            last.filter(|_| head.len() < length).map(|it| it.as_ptr().addr() - head.as_ptr().addr())
+        };
+        let Some(at) = session_scope::first_use_of_plans(head).or_else(last) else { return };
+        if head[..at].contains(&b'\\') && self.settings.reads_differently(Flags::BACKSLASH) {
+            // The position may be inside a string.
+            return;
+        }
+        self.statements.preamble.is_inline = true;
+        self.splice.drop(self.at, self.at + HEADER_BYTES + at);
+        let out = self.splice.output();
+        out.put_u8(b'Q');
+        out.put_u32((4 + length + DISCARD_PLANS.len() + 1) as u32);
+        out.extend([&head[..at], DISCARD_PLANS.as_bytes(), b";"].concat());
     }
 
     /// Puts DISCARD PLANS inside a query string whose first statements nothing may precede.

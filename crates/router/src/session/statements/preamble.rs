@@ -11,8 +11,8 @@ use synapsedb_cluster::maintenance_service::MaintenanceContext;
 use synapsedb_pg::quote;
 use synapsedb_pg::sql::commits::Shape;
 use synapsedb_pg::sql::maintenance::{self, Maintenance};
-use synapsedb_pg::sql::schema_lock;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::sql::{schema_lock, session_scope};
 
 use super::inherited_plans::DISCARD_PLANS;
 use crate::config::Endpoint;
@@ -118,6 +118,12 @@ impl Forwarder<'_, '_> {
             || matches!(plan, Plan::Wrapper { .. })
             || self.commit.wrapper.is_hidden_for_scope();
         let shares_transaction = self.shards.preamble_shares_transaction();
+        if self.client.inbox.is_batch_open()
+            && self.commit.marking.has_executed()
+            && preamble.statements.iter().any(|sql| sql == DISCARD_PLANS)
+        {
+            self.run_once(DISCARD_PLANS);
+        }
         if preamble.statements.is_empty() && shares_transaction.is_none()
             || self.server.status == b'E'
             || self.client.inbox.is_batch_open()
@@ -149,11 +155,14 @@ impl Forwarder<'_, '_> {
         };
         let shares_transaction = self.shards.preamble_shares_transaction();
         let mut preamble = self.preamble_of(text, traits);
-        if tag == b'B' && self.discards_plans(text, traits) {
+        let discards = tag == b'B' && self.discards_plans(text, traits);
+        if discards {
             preamble.get_or_insert_default().statements.push(DISCARD_PLANS.to_owned());
         }
         let preamble = preamble.or_else(|| shares_transaction.map(|_| Preamble::default()))?;
-        let must_be_first = !preamble.maintenance.is_empty() || Shape::of(text).runs_routine;
+        let maintains =
+            !preamble.maintenance.is_empty() || discards && session_scope::is_maintenance(text);
+        let must_be_first = maintains || Shape::of(text).runs_routine;
         if self.is_busy() {
             return Some(self.wait());
         }
@@ -165,8 +174,12 @@ impl Forwarder<'_, '_> {
                 && is_first
                 && shares_transaction.map_or(must_be_first || tag == b'P', |shares| !shares);
             self.run_all(&preamble.statements, is_separate);
-        } else if preamble.statements.iter().any(|sql| sql == DISCARD_PLANS) {
+        } else if discards {
             self.run_once(DISCARD_PLANS);
+            // The command follows a COMMIT.
+            if maintains && !self.commit.marking.has_executed() {
+                self.end_hidden_transaction();
+            }
         }
         self.send_shard_preamble();
         None

@@ -360,7 +360,12 @@ impl<'a> Forwarder<'a, '_> {
 
     /// Forwards a Query that is too long to be examined.
     fn long_query(&mut self, length: usize) -> Step {
-        if let Some(step) = self.route_query(self.received(self.at, length), ANYTHING, length) {
+        let head = self.received(self.at, length);
+        let discards_inside = self.discards_inside_unexamined(head);
+        if discards_inside && head.len() < self.context.worker.query_bytes_max() {
+            return Step::More;
+        }
+        if let Some(step) = self.route_query(head, ANYTHING, length) {
             return step;
         }
         self.too_long();
@@ -370,12 +375,14 @@ impl<'a> Forwarder<'a, '_> {
         if let Some(step) = self.refuse_without_sync(length) {
             return step;
         }
-        let head = &self.data[self.at + HEADER_BYTES..];
-        let plan = self.plan_query(&head[..head.len().min(length)], ANYTHING, true);
+        let plan = self.plan_query(head, ANYTHING, true);
         if plan == Plan::Wait || !self.discard_before_unexamined(b'Q', head) {
             return self.wait();
         }
         self.precede_query(plan, true);
+        if discards_inside {
+            self.discard_inside_unexamined(head, length);
+        }
         self.search_unexamined(length);
         self.pass_query(length)
     }
