@@ -1,8 +1,24 @@
-//! Replaces words such as `today` in string constants with the values that PostgreSQL has given them.
+//! Finds words such as `today` in string constants, and replaces them with the values that PostgreSQL has given them.
 
 use std::collections::BTreeMap;
 
-use super::lexer::{Kind, Lexer};
+use super::lexer::{Kind, Lexer, is_any};
+
+const WORDS: &[&str] = &["now", "today", "tomorrow", "yesterday"];
+/// The fields of `today 10:00 pm Asia/Tokyo`. A longer text is taken for a sentence.
+const FIELDS_MAX: usize = 4;
+
+/// Whether a string constant, or an element of it, may be a date or time that depends on when the server reads it.
+pub fn has_clock_literal(text: &[u8]) -> bool {
+    let is_clock_value = |value: &[u8]| {
+        let fields = value.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        let mut words = value.split(|it| !it.is_ascii_alphabetic() && *it != b'_');
+        fields.count() <= FIELDS_MAX && words.any(|word| is_any(word, WORDS))
+    };
+    Lexer::new(text)
+        .filter(|token| matches!(token.kind, Kind::String | Kind::EscapedString))
+        .any(|token| text[token.start..token.end].split(|it| *it == b',').any(is_clock_value))
+}
 
 /// The statement with each of these lower-case words replaced wherever it occurs in a string constant.
 pub fn with_clock_values(sql: &str, values: &BTreeMap<String, String>) -> String {
@@ -35,6 +51,16 @@ pub fn with_clock_values(sql: &str, values: &BTreeMap<String, String>) -> String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clock_literals_differ_from_calls_and_sentences() {
+        for text in ["date 'Today'", "'[2020-01-01,now)'", "$$yesterday 10:00 UTC$$"] {
+            assert!(has_clock_literal(text.as_bytes()), "{text}");
+        }
+        for text in ["now(), today", "'unknown'", "'the order cannot be shipped today'"] {
+            assert!(!has_clock_literal(text.as_bytes()), "{text}");
+        }
+    }
 
     #[test]
     fn only_words_in_strings_are_replaced() {

@@ -39,7 +39,7 @@ pub mod tree;
 
 use std::panic::catch_unwind;
 
-pub use clock_literals::with_clock_values;
+pub use clock_literals::{has_clock_literal, with_clock_values};
 pub use computed_values::{with_bound, with_defaults, with_session_user};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use created_object::{CreatedObject, without_if_not_exists};

@@ -55,8 +55,6 @@ pub(crate) struct Connection {
     pub(super) has_login_trigger: bool,
     /// The settings of its role and database when it was opened, if they are known.
     pub(crate) defaults: Option<Rc<Settings>>,
-    /// When its server was started, which identifies the OIDs that it uses.
-    pub(crate) server_start: Option<String>,
     /// The settings from its startup packet, which RESET restores.
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
@@ -218,8 +216,7 @@ impl Connection {
                 self.initial_role = column(3).map(str::to_owned);
                 self.has_login_trigger = column(4) == Some("t");
                 self.starts_with_partial_tables = column(5) == Some("t");
-                self.server_start = column(6).map(str::to_owned);
-                self.sequence_function = column(7).and_then(|oid| oid.parse().ok());
+                self.sequence_function = column(6).and_then(|oid| oid.parse().ok());
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -508,7 +505,6 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         initial_role: None,
         has_login_trigger: false,
         defaults: None,
-        server_start: None,
         startup: Rc::clone(&none),
         applied: none,
         guarded: false,

@@ -8,5 +8,4 @@ select pg_catalog.current_setting('synapsedb.commit_scope', true),
     -- The guards of partially stored tables.
     exists (select from pg_catalog.pg_statistic_ext
         where stxnamespace operator(pg_catalog.=) pg_catalog.to_regnamespace('pg_synapsedb')::pg_catalog.oid),
-    extract(epoch from pg_catalog.pg_postmaster_start_time()),
     -- sequence_function.sql follows.

@@ -2,6 +2,7 @@
 //! state.
 
 use bytes::{BufMut as _, Bytes};
+use synapsedb_pg::sql::parse_settings::LITERALS;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
@@ -195,6 +196,10 @@ impl ResponseForwarder<'_> {
             backend::ERROR_RESPONSE => self.error(server, body),
             backend::PARAMETER_STATUS => {
                 backend::parameter_status(body).map_or(Action::Pass, |(name, value)| {
+                    if LITERALS.contains(&name) {
+                        // The statement may have computed the parameter's name.
+                        self.settings.parse_state.note_literal_change();
+                    }
                     server.reported =
                         self.context.worker.servers.settings.with(&server.reported, name, value);
                     self.settings.reported.update(

@@ -13,7 +13,7 @@ use crate::sql::parse_settings::{self, Change};
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
-use crate::sql::{guarded, parse};
+use crate::sql::{guarded, has_clock_literal, parse};
 
 /// DDL counts as a write to this name, whose triggers are the event triggers.
 pub(super) const EVENT_TRIGGERS: &str = "event triggers";
@@ -73,6 +73,7 @@ impl Analysis {
     pub(super) fn of_routine(body: &str) -> Self {
         let mut analysis = Self::default();
         analysis.routine(body);
+        analysis.effects.insert_if(has_clock_literal(body.as_bytes()), E::CachesTime);
         // Agents of earlier releases send the symbol of a C function as its source.
         let is_symbol = body.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
         if is_symbol && analysis.effects.has(&[E::Unknown]) { Self::default() } else { analysis }

@@ -41,6 +41,8 @@ pub enum Effect {
     RunsForeignCode,
     /// Declares a variable of a type that depends on the session. A backend resolves the name only once.
     CachesTypes,
+    /// Has a literal such as `'now'`, whose value a backend keeps in its plans.
+    CachesTime,
     /// Uses the session variables of an interpreter or an extension.
     UsesVariables,
     /// Changes a parameter for the transaction, which affects the plans that are cached meanwhile.

@@ -28,6 +28,8 @@ pub(crate) struct ParseState {
     changes_literals: bool,
     /// The values of the parameters that a context omits.
     initial: Rc<Settings>,
+    /// The settings of the role and the database, which can differ between the sessions of a pool.
+    defaults: Rc<Settings>,
 }
 
 /// A transaction's change to the parse context.
@@ -40,25 +42,28 @@ enum LocalChange {
 }
 
 /// The settings that affect parsing.
-fn decisive(settings: &Settings) -> Settings {
-    let decisive = settings.iter().filter(|(name, _)| parse_settings::is_decisive(name));
+fn decisive(defaults: &Settings, settings: &Settings) -> Settings {
+    let decisive =
+        defaults.iter().chain(settings).filter(|(name, _)| parse_settings::is_decisive(name));
     decisive.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
 impl ParseState {
     pub(crate) fn new(statements: &Statements, baseline: &Baseline) -> Self {
-        let session = statements.meaning(decisive(&baseline.settings));
+        let defaults = baseline.defaults.clone().unwrap_or_default();
+        let session = statements.meaning(decisive(&defaults, &baseline.settings));
         Self {
             session,
             local: None,
             changes_literals: false,
             initial: Rc::clone(&baseline.initial),
+            defaults,
         }
     }
 
     /// Adopts the session's new settings.
     pub(super) fn set_settings(&mut self, statements: &Statements, settings: &Settings) {
-        self.session = statements.meaning(decisive(settings));
+        self.session = statements.meaning(decisive(&self.defaults, settings));
     }
 
     /// Discards the changes of the transaction that has ended.

@@ -47,11 +47,8 @@ impl SessionStatements {
             b't' => body.clone_into(&mut state.parameters),
             b'T' | b'n' => {
                 server.expected.described();
-                state.latest = Rc::new(Signature::new(
-                    &state.parameters,
-                    body,
-                    server.server_start.as_deref(),
-                ));
+                let data = data_identity(context, server);
+                state.latest = Rc::new(Signature::new(&state.parameters, body, data.as_deref()));
                 if let Some(statement) = self.named.values().find(|it| it.id == id) {
                     statement.note_signature(&context.account, &state.latest);
                 }
@@ -156,6 +153,13 @@ impl Forwarder<'_, '_> {
         self.client.inbox.set_batch_open(true);
         self.drop_message(length)
     }
+}
+
+/// Identifies the OIDs that a server uses. They survive a restart, but not a reseed.
+fn data_identity(context: &SessionContext, server: &Connection) -> Option<String> {
+    let state = context.cluster().state.borrow();
+    let member = state.members.get(&server.node())?;
+    Some(format!("{} {}", member.uuid, member.incarnation.0))
 }
 
 /// The error that the client receives for a rejected statement, if the server's error stands for one.

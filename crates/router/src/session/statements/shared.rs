@@ -7,6 +7,7 @@ use std::hash::Hash;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
+use synapsedb_pg::sql::has_clock_literal;
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
@@ -134,7 +135,10 @@ impl Statements {
         }
         sweep(&mut known, &meaning.sweep_at);
         let statement = self.new_statement(Some(meaning), body, facts());
-        known.insert(Rc::clone(&statement.said), Rc::downgrade(&statement));
+        // A later Parse gives a literal such as 'now' another value.
+        if !has_clock_literal(super::text(body)) {
+            known.insert(Rc::clone(&statement.said), Rc::downgrade(&statement));
+        }
         statement
     }
 

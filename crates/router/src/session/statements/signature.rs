@@ -18,13 +18,13 @@ pub(crate) struct Signature {
     parameters: Vec<[u8; 4]>,
     /// The name, type, size and type modifier of each column.
     pub(super) columns: Vec<u8>,
-    /// The OIDs of the column types that are not built in, by the start time of the server.
+    /// The OIDs of the column types that are not built in, by the identity of the server's data.
     user_types: RefCell<Vec<(String, Vec<[u8; 4]>)>>,
 }
 
 impl Signature {
     /// From the bodies of a ParameterDescription and of the RowDescription or NoData that follows it.
-    pub(super) fn new(parameters: &[u8], row: &[u8], server_start: Option<&str>) -> Self {
+    pub(super) fn new(parameters: &[u8], row: &[u8], server: Option<&str>) -> Self {
         let mut types = Vec::new();
         let (mut rest, mut columns) = (row.get(2..).unwrap_or_default(), Vec::new());
         while let Some((name, after)) = split_text(rest)
@@ -36,7 +36,7 @@ impl Signature {
             columns.extend([name, b"\0", &r#type, &fields[10..16]].concat());
             rest = after;
         }
-        let server = server_start.filter(|_| !types.is_empty());
+        let server = server.filter(|_| !types.is_empty());
         Self {
             parameters: oids(parameters).iter().copied().map(portable).collect(),
             columns,
