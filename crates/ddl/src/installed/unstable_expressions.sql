@@ -76,12 +76,15 @@ begin
 end
 $warn$;
 
--- No inspection proves that a user's function is immutable, and it can be replaced later. If it is not, a check or a
--- partition key can only quarantine a row, but a generated column or an index silently stores another value. `logged`
--- is a table that the statement has changed from unlogged to logged.
+-- No inspection proves that the function of a user or of an unknown extension is immutable, and it can be replaced
+-- later. If it is not, a check or a partition key can only quarantine a row, but a generated column or an index silently
+-- stores another value. `logged` is a table that the statement has changed from unlogged to logged.
 create or replace function synapsedb.warn_of_unverified_functions(logged oid) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $warn$
 declare
+    -- The immutable functions of these extensions read no tables, files or settings.
+    trusted constant name[] :=
+        '{citext, cube, earthdistance, fuzzystrmatch, hstore, intarray, isn, ltree, pg_trgm, pgcrypto, seg, uuid-ossp, vector}';
     e record;
     unverified regprocedure;
 begin
@@ -94,7 +97,8 @@ begin
             and (select bool_or(relpersistence = 'p' and relkind <> 'f') from pg_class where oid = target)
     loop
         unverified := (select function from synapsedb.tree_calls(e.expression) where function >= 16384 and not exists (
-            select from pg_depend where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'e')) limit 1);
+            select from pg_depend join pg_extension x on x.oid = refobjid
+            where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'e') and extname = any (trusted)) limit 1);
         continue when unverified is null or synapsedb.instability(e.expression) is not null;
         raise warning '% calls %, which every node evaluates separately', concat(
                 case e.kind when 'generated' then 'generated ' end,

@@ -71,6 +71,12 @@ async fn stored_results_of_a_users_function_cause_a_warning() {
             "create unlogged table u (id int, v int generated always as (f(id)) stored); create index on u (f(id))",
         ),
         (2, "alter table u set logged"),
+        (
+            0,
+            "create extension hstore; create table tagged (h hstore); create index on tagged ((h -> 'a'))",
+        ),
+        (0, "create extension tcn; alter extension tcn add function f(int)"),
+        (1, "create index on t (f(id + 1))"),
     ];
     assert_warnings(&*shared().await, "unverified", "every node evaluates separately", &cases)
         .await;
