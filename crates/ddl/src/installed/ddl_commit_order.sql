@@ -11,27 +11,47 @@ create unlogged sequence if not exists synapsedb.last_rename;
 create unlogged sequence if not exists synapsedb.last_default_privileges;
 create unlogged sequence if not exists synapsedb.last_revocation;
 
+-- The time, in milliseconds, at which a transaction last polled for the exclusive lock; zero once it has stopped.
+create unlogged sequence if not exists synapsedb.exclusive_poll minvalue 0;
+
 -- The holder can stay open: it may be prepared, have run SET CONSTRAINTS ALL IMMEDIATE or GRANT ON ALL TABLES, or wait
 -- for a quorum. The wait therefore ends with a warning, because an error would fail transactions that do not conflict.
 -- It is short, because the transaction holds its table locks meanwhile, and it polls, so that the holder never becomes
--- the victim of a deadlock.
+-- the victim of a deadlock. Polling has no queue, so a request for the shared lock yields to one for the exclusive lock,
+-- for at most a quarter of its time.
 create or replace function synapsedb.lock_ddl_commits(is_exclusive boolean) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $lock$
 declare
-    deadline constant timestamptz := clock_timestamp() + least(current_setting('deadlock_timeout')::interval,
+    started constant timestamptz := clock_timestamp();
+    timeout constant interval := least(current_setting('deadlock_timeout')::interval,
         nullif(current_setting('lock_timeout'), '0')::interval,
         nullif(current_setting('statement_timeout'), '0')::interval / 2);
+    -- `off` if the transaction holds the lock, and `on` if it has given up.
+    state text := coalesce(current_setting('synapsedb.is_unordered', true), '');
+    now_ms bigint;
+    polled_ms bigint;
 begin
-    loop
-        exit when current_setting('synapsedb.is_unordered', true) = 'on';
-        exit when case when is_exclusive then pg_try_advisory_xact_lock(1398361608, 0)
-            else pg_try_advisory_xact_lock_shared(1398361608, 0) end;
-        if clock_timestamp() > deadline then
-            perform set_config('synapsedb.is_unordered', 'on', true);
+    while state <> 'on' loop
+        now_ms := date_part('epoch', clock_timestamp()) * 1000;
+        if (case when is_exclusive then pg_try_advisory_xact_lock(1398361608, 0)
+            -- A canceled statement leaves the time of its last poll.
+            when state = '' and abs(now_ms - pg_sequence_last_value('synapsedb.exclusive_poll')) < 1000
+                and clock_timestamp() < started + timeout / 4 then false
+            else pg_try_advisory_xact_lock_shared(1398361608, 0) end)
+        then
+            state := set_config('synapsedb.is_unordered', 'off', true);
+            exit;
+        elsif clock_timestamp() > started + timeout then
+            state := set_config('synapsedb.is_unordered', 'on', true);
             perform synapsedb.warn_of_concurrent_ddl('could not wait for a concurrent transaction with DDL');
+        elsif is_exclusive then
+            polled_ms := setval('synapsedb.exclusive_poll', now_ms);
         end if;
         perform pg_sleep(0.002);
     end loop;
+    if polled_ms is not null then
+        perform setval('synapsedb.exclusive_poll', 0);
+    end if;
     return true;
 end
 $lock$;

@@ -64,6 +64,36 @@ async fn a_rename_waits_for_ddl_that_has_passed_its_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_revoke_precedes_later_ddl() {
+    let cluster = start().await;
+    let server = cluster.node(1).agent_server();
+    let gate = server.session().await;
+    gate.rows("select pg_advisory_lock(1)").await.unwrap();
+    let waits = async |condition: &str| {
+        let sql = format!("select count(*) > 0 from pg_stat_activity where {condition}");
+        eventually(condition, NOTICED, async || server.shows(&sql, &["t"]).await).await;
+    };
+    let first = output(&cluster, "create table t (); insert into paused_commit default values");
+    let revoke = async {
+        waits("wait_event = 'advisory' and usename = 'synapsedb'").await;
+        output(&cluster, "revoke usage on type state from public").await
+    };
+    let later = async {
+        waits("wait_event = 'PgSleep' and query ~ '^revoke usage'").await;
+        output(&cluster, "create table later ()").await
+    };
+    let release = async {
+        waits("wait_event = 'PgSleep' and query ~ '^create table later'").await;
+        gate.rows("select pg_advisory_unlock(1)").await.unwrap();
+    };
+    let (_, text, _, ()) = tokio::join!(first, revoke, later, release);
+    assert!(!text.contains("WARNING"), "{text}");
+    let order = "select pg_xact_commit_timestamp(t.xmin) < pg_xact_commit_timestamp(c.xmin)
+        from pg_type t, pg_class c where (typname, relname) = ('state', 'later')";
+    assert_eq!(server.value(order).await, "t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rename_during_the_first_statement_is_detected() {
     let cluster = start().await;
     let session = cluster.write_endpoint().session().await;
