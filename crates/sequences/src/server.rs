@@ -220,7 +220,7 @@ impl Server {
         Ok(unless_refused(row)?.is_none_or(|row| row.get(0)))
     }
 
-    /// The last value in the sequence's indexed columns that continues from `after`, if there is one.
+    /// The last value in the sequence's columns that continues from `after`, if there is one.
     pub(super) async fn last_value_in_use(
         &self,
         sequence: &Sequence,

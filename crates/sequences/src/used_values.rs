@@ -24,9 +24,7 @@ pub(super) async fn reserve(
     replicated: &BTreeMap<MarkKey, Mark>,
 ) -> Result<()> {
     let (server, started) = (allocator.server().await?, Instant::now());
-    // Every owner of a distributed table draws from its own range, so the rows do not show the primary's position.
-    let mut sequences: Vec<_> =
-        sequences.iter().filter(|sequence| !sequence.local().is_distributed).collect();
+    let mut sequences = Vec::from_iter(sequences);
     // New tables are the most likely to have been loaded.
     sequences.sort_by_key(|sequence| Reverse(sequence.oid));
     for (searched, sequence) in sequences.iter().enumerate() {
@@ -35,7 +33,8 @@ pub(super) async fn reserve(
             tracing::warn!(skipped, "no time is left to compare all sequences with their columns");
             break;
         }
-        let Some(allocation) = view.allocation(sequence) else { continue };
+        let allocation = view.allocation(sequence);
+        let Some(allocation) = allocation.filter(|it| !it.ignores_primary()) else { continue };
         let runs = allocation.others().filter(|other| other.kind == ReservationKind::Run);
         let later = |a, b| if allocation.layout.is_past(a, b) { a } else { b };
         let announced = runs.map(|run| run.upto).fold(sequence.used(), later);

@@ -119,7 +119,9 @@ impl Allocation<'_> {
                     return Plan { reservations: self.announce(high), ..self.move_to(next) };
                 }
                 Some(next) => return self.move_to(next),
-                None if self.others().any(|other| self.is_claimed_by(other)) => {
+                None if self.others().any(|other| self.is_claimed_by(other))
+                    || is_new_primary && !self.may_decrease() =>
+                {
                     return self.exhaust();
                 }
                 None => return self.keep((low, high), is_called),
@@ -139,7 +141,13 @@ impl Allocation<'_> {
 
     /// Whether a switchover hands this sequence over.
     pub fn is_handed_over(&self) -> bool {
-        self.layout.is_short() && !self.local.is_distributed
+        (self.layout.is_short() || self.layout.is_in_last_round(self.run().1))
+            && !self.local.is_distributed
+    }
+
+    /// Whether each node keeps its run when the primary changes.
+    pub fn ignores_primary(&self) -> bool {
+        self.local.is_distributed && self.layout.is_short()
     }
 
     /// Gives up the rest of the former primary's run. Returns that rest, and how this node leaves it.
@@ -272,9 +280,9 @@ impl Allocation<'_> {
         self.cluster.primary == Some(self.cluster.me)
     }
 
-    /// Whether each node keeps its run when the primary changes.
-    fn ignores_primary(&self) -> bool {
-        self.local.is_distributed && self.layout.is_short()
+    /// Whether the user has been warned that a new primary can return lower values.
+    fn may_decrease(&self) -> bool {
+        self.local.is_distributed || self.layout.has_few_values()
     }
 
     fn is_claimed_by(&self, other: &Reservation) -> bool {

@@ -17,6 +17,9 @@ const BLOCK_MIN: i128 = 8;
 /// A sequence with fewer rounds of blocks is short.
 const SHORT_ROUNDS: i64 = 1024;
 
+/// DDL warns of a sequence with fewer rounds of blocks (`synapsedb.report_sequence_limits`).
+const FEW_ROUNDS: i128 = 16;
+
 /// A sequence as it was declared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Definition {
@@ -103,6 +106,18 @@ impl Layout {
     /// Whether the sequence cannot afford to skip a round of blocks in every switchover.
     pub fn is_short(&self) -> bool {
         self.block_of(self.end()) < self.shares * SHORT_ROUNDS
+    }
+
+    /// Whether a few failovers can skip all values of the sequence.
+    pub(super) fn has_few_values(&self) -> bool {
+        let Definition { start, increment, .. } = self.definition;
+        let steps = (i128::from(self.end()) - i128::from(start)) / i128::from(increment);
+        steps + 1 < FEW_ROUNDS * i128::from(self.shares) * self.length
+    }
+
+    /// Whether some node has no block after that of the value.
+    pub(super) fn is_in_last_round(&self, value: i64) -> bool {
+        self.first(self.block_of(value).saturating_add(self.shares)).is_none()
     }
 
     /// The bound toward which the sequence advances.

@@ -263,24 +263,50 @@ begin
 end
 $values$;
 
--- The last value in the sequence's indexed columns that continues from `after`; null if there is none. The search ends
--- at a gap of more than a round of blocks, so that an outlier does not use up the sequence.
+-- The integer columns that use the sequence, each with a condition that limits the cost of a search. Without an index,
+-- it selects the last pages, to which a bulk load appends, and `skipped` estimates the rows of the other pages.
+create or replace function synapsedb.sequence_searches(target oid)
+returns table (relation regclass, attname name, condition text, skipped numeric) language plpgsql stable
+set search_path = pg_catalog, pg_temp as $searches$
+declare
+    pages_max constant integer := 16;
+    tables_max constant integer := 32;
+    rows_per_page_max constant integer := 291;
+begin
+    return query with indexed as materialized (select * from synapsedb.searchable_sequence_columns(target, 0)),
+        unindexed as materialized (
+            select distinct c.oid, a.attname from synapsedb.sequence_columns() s
+            join pg_attribute a on (a.attrelid, a.attnum) = (s.relation, s.attnum)
+            left join lateral pg_partition_tree(s.relation) p on true join pg_class c on c.oid = coalesce(p.relid, s.relation)
+            where s.sequence = target and a.atttypid = any ('{int2,int4,int8}'::regtype[]) and (c.relkind, c.relpersistence) = ('r', 'p')
+                and not exists (select from indexed i where (i.relation, i.attname) = (s.relation, a.attname))
+            order by 1 desc limit tables_max)
+    select i.*, 'true', 0 from indexed i
+    union all
+    select u.oid::regclass, u.attname, format('ctid >= %L', concat('(', first, ',0)')), first::numeric * rows_per_page_max
+    from unindexed u, greatest(pg_relation_size(u.oid) / current_setting('block_size')::integer - pages_max, 0) first;
+end
+$searches$;
+
+-- The last value in the sequence's columns that continues from `after`; null if there is none. The search ends at a gap
+-- of more than a round of blocks, so that an outlier does not use up the sequence.
 create or replace function synapsedb.last_value_in_use(target oid, after bigint) returns bigint
 language plpgsql set search_path = pg_catalog, pg_temp as $last$
 declare
     s constant pg_sequence := (select p from pg_sequence p where seqrelid = target);
     shares constant integer := (select sequence_stride from synapsedb.node);
-    gap constant numeric := (shares + 1) * synapsedb.block_length(s, shares) * s.seqincrement;
+    gap numeric;
     last bigint := after;
     next bigint;
     c record;
 begin
-    for c in select * from synapsedb.searchable_sequence_columns(target, 0) where gap is not null loop
+    for c in select * from synapsedb.sequence_searches(target) where synapsedb.block_length(s, shares) is not null loop
+        gap := ((shares + 1) * synapsedb.block_length(s, shares) + c.skipped) * s.seqincrement;
         loop
             select r.result into next from synapsedb.as_owner(array[c.relation::text],
-                format('select %s(%I)::bigint from %s where %2$I between %4$L::bigint and %5$L::bigint',
+                format('select %s(%I)::bigint from %s where %2$I between %4$L::bigint and %5$L::bigint and %6$s',
                     case when gap > 0 then 'max' else 'min' end, c.attname, c.relation,
-                    greatest(least(last, last + gap), s.seqmin), least(greatest(last, last + gap), s.seqmax)),
+                    greatest(least(last, last + gap), s.seqmin), least(greatest(last, last + gap), s.seqmax), c.condition),
                 'result bigint', false, false, null) as r (result bigint);
             exit when next is null or next = last;
             last := next;
@@ -289,7 +315,7 @@ begin
     return nullif(last, after);
 end
 $last$;
-revoke all on function synapsedb.last_value_in_use(oid, bigint) from public;
+revoke all on function synapsedb.sequence_searches(oid), synapsedb.last_value_in_use(oid, bigint) from public;
 
 -- Follows sequences that were dropped or renamed, or whose tables were distributed.
 create or replace function synapsedb.track_sequences() returns void language plpgsql set search_path = pg_catalog, pg_temp as $track$

@@ -1,6 +1,7 @@
 //! Sequences across changes of the primary, and at the end of a node's range.
 
 use synapsedb_dev::{Cluster, HttpPort, eventually};
+use tokio_postgres::error::SqlState;
 
 use crate::NOTICED;
 
@@ -62,6 +63,68 @@ async fn a_restart_of_the_cluster_keeps_the_primary_and_skips_no_value() {
         cluster.start().await;
         assert_eq!(primary(&cluster).await, first);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_of_a_long_sequence_returns_no_lower_value() {
+    let cluster = crate::failover::patient_cluster().await;
+    let endpoint = cluster.write_endpoint();
+    // The creator determines the order of the blocks.
+    crate::failover::make_primary(&cluster, 1).await;
+    endpoint.sql("create table ending (id serial)").await;
+    // Near the end of the primary's run, after which the other nodes have their last blocks.
+    endpoint.sql("select setval('ending_id_seq', 2147483647 - 3 * 65536 - 10000)").await;
+    eventually("the primary has its last run", NOTICED, async || {
+        let id = insert(&cluster, "ending").await;
+        if id > i64::from(i32::MAX) - 65_536 { Ok(()) } else { Err(id.to_string()) }
+    })
+    .await;
+    let last = insert(&cluster, "ending").await;
+    switch_to(&cluster, primary(&cluster).await % 3 + 1).await;
+    assert_eq!(insert(&cluster, "ending").await, last + 1);
+    fail_over(&cluster).await;
+    let error = endpoint.session().await.rows("select nextval('ending_id_seq')").await.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED));
+    endpoint
+        .sql("alter sequence ending_id_seq as bigint; alter table ending alter id type bigint")
+        .await;
+    assert!(insert(&cluster, "ending").await > last + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_primary_finds_an_overrun_in_unindexed_and_distributed_tables() {
+    let cluster = crate::failover::patient_cluster().await;
+    let endpoint = cluster.write_endpoint();
+    let tables = "create table plain (id smallserial);
+        create table parted (id smallserial) partition by list (id); create table part partition of parted default;
+        create table spread (k int, id bigserial); select synapsedb.distribute('spread', 'k')";
+    endpoint.sql(tables).await;
+    cluster.all_show("select count(distinct owner) from synapsedb.shards", &["3"]).await;
+    // The lock keeps the agent of the primary from announcing its ranges.
+    let blocker = cluster.node(primary(&cluster).await).agent_server().session().await;
+    blocker.rows("begin; lock synapsedb.sequence_taken in share mode").await.unwrap();
+    let load = "insert into plain select from generate_series(1, 20000);
+        insert into parted select from generate_series(1, 20000);
+        select max(nextval('spread_id_seq')) from generate_series(1, 1000000); insert into spread (k) values (1)";
+    eventually("the rows are loaded", NOTICED, async || {
+        endpoint.session().await.rows(load).await.map(drop).map_err(|error| format!("{error:?}"))
+    })
+    .await;
+    cluster.all_show("select count(*) from spread", &["1"]).await;
+    fail_over(&cluster).await;
+    let checks = ["plain", "parted", "spread"]
+        .map(|table| format!("select nextval('{table}_id_seq') > max(id) from {table}"));
+    assert_eq!(cluster.node(primary(&cluster).await).rows(&checks.join(";")).await, ["t"; 3]);
+}
+
+async fn fail_over(cluster: &Cluster) {
+    let failed = cluster.node(primary(cluster).await);
+    failed.kill_agent();
+    failed.kill_postgres();
+    eventually("writes resume", NOTICED, async || {
+        cluster.write_endpoint().shows("select 1", &["1"]).await
+    })
+    .await;
 }
 
 async fn imports_directly_before_a_switchover(cluster: &Cluster) {
