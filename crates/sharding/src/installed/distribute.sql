@@ -41,6 +41,33 @@ set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $n
     order by 1
 $notes$;
 
+-- Warns of the sequences from which a distributed table draws, or only of those that this transaction has attached to it.
+create or replace function synapsedb.warn_of_unordered_values(target regclass, only_new boolean) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $warn$
+declare
+    warned text := coalesce(current_setting('synapsedb.unordered_values', true), '');
+    drawn record;
+    entry text;
+begin
+    for drawn in
+        select distinct attname, c.oid::regclass as sequence from (
+            select refobjsubid, objid, xmin from pg_depend where (refclassid, refobjid, classid) = (1259, target, 1259)
+            union all
+            select adnum, refobjid, d.xmin from pg_attrdef f
+            join pg_depend d on (classid, objid, refclassid) = (f.tableoid, f.oid, 1259) where adrelid = target) u (number, used, writer)
+        join pg_class c on c.oid = used and c.relkind = 'S' join pg_attribute on (attrelid, attnum) = (target, number)
+        where not only_new or synapsedb.is_own_xid(writer) order by 1
+    loop
+        entry := format('<%s %s>', coalesce(pg_partition_root(target), target)::oid, drawn.sequence::oid);
+        continue when strpos(warned, entry) > 0;
+        warned := set_config('synapsedb.unordered_values', warned || entry, true);
+        raise warning 'the values of column "%" of distributed table % will not increase in commit order', drawn.attname, target
+            using detail = format('Each node draws from its own range of sequence %s, even for one client and one shard key.', drawn.sequence),
+                hint = 'To find the latest rows, order by a timestamp or by a counter per shard key.';
+    end loop;
+end
+$warn$;
+
 -- Sets or removes the key on this node. Open writers of the connected tables have decided on their votes by the old rules.
 create or replace function synapsedb.set_distribution(relation regclass, key name) returns void language plpgsql
 set search_path = pg_catalog, pg_temp as $set$
@@ -79,6 +106,8 @@ begin
             using errcode = 'feature_not_supported', detail = 'Nothing was changed.';
     elsif key is distinct from (select d.key from synapsedb.distributed_tables d where d.relation = relation) then
         perform synapsedb.drain(synapsedb.with_neighbors(array[relation]), null, false);
+        perform synapsedb.warn_of_unordered_values(relation, false)
+        where not exists (select from synapsedb.distribution d where d.relation = relation);
         perform synapsedb.set_distribution(relation, key);
         perform synapsedb.tell_statement('ALTER TABLE', format('select synapsedb.set_distribution(%L, %L)', relation, key), current_user);
     end if;
@@ -158,4 +187,5 @@ end
 $estimate$;
 
 revoke all on function synapsedb.set_distribution(regclass, name), synapsedb.change_distribution(regclass, name),
-    synapsedb.distribute_by(regclass, text), synapsedb.estimate_shard_rows() from public;
+    synapsedb.distribute_by(regclass, text), synapsedb.estimate_shard_rows(),
+    synapsedb.warn_of_unordered_values(regclass, boolean) from public;
