@@ -283,6 +283,9 @@ impl Analysis {
             }
             _ => finder.visit(statement, None)?,
         }
+        if let Some(name) = &finder.found.exporter {
+            return Err(Refusal::export(name));
+        }
         this.references = finder.found;
         this.references.is_opaque |= this.executed.is_some();
         for (place, reference) in this.references.all.iter().enumerate() {

@@ -45,4 +45,4 @@ pub use refusal::Refusal;
 pub use resolution::PlanRequest;
 pub use restriction::{Agreement, Circumstances};
 pub use rewrite::Execution;
-pub use unguarded::{Unguarded, check_fast_path, check_replication};
+pub use unguarded::{Unguarded, check_fast_path, check_replication, preceding_check};

@@ -95,6 +95,8 @@ pub(crate) struct References {
     pub(crate) local: Option<String>,
     /// An object whose source text suggests that it uses the tables.
     pub(crate) indirect: Option<String>,
+    /// See [`synapsedb_core::shard::schema::Schema::may_export`].
+    pub(crate) exporter: Option<String>,
     /// Whether the plan may have scans that belong to no reference.
     pub(crate) is_opaque: bool,
     /// Whether FROM has a function that the planner might replace with its query.
@@ -180,6 +182,9 @@ impl Finder<'_> {
     /// Records the use of an object that may depend on a partially stored table.
     pub(crate) fn note(&mut self, name: &str, used: Use) {
         self.found.names.insert(name.to_owned());
+        if self.known.schema.may_export(name, used) {
+            self.found.exporter = Some(name.to_owned());
+        }
         for (_, need) in self
             .known
             .schema

@@ -64,6 +64,13 @@ impl Refusal {
         }
     }
 
+    pub(crate) fn export(name: &str) -> Self {
+        Self::of(
+            &format!("COPY table TO in \"{name}\" or in one of its routines"),
+            "Use COPY (SELECT ...) TO, or send COPY as a statement of its own.",
+        )
+    }
+
     pub(crate) fn indirect(name: &str) -> Self {
         Self {
             sqlstate: UNSUPPORTED,

@@ -1,6 +1,7 @@
-//! Checks by their text the requests that no permit precedes.
+//! Checks by their text the requests that no permit precedes, and the statements that bypass the guard.
 
 use synapsedb_core::shard::schema::{Need, Schema, Use};
+use synapsedb_pg::quote;
 use synapsedb_pg::sql::effects;
 
 use crate::analysis::{Analysis, is_query, mentions};
@@ -58,6 +59,39 @@ impl Unguarded {
             && matches!(verb, "create" | "alter")
             && has("view function procedure rule trigger policy rename");
         Ok(analysis.has_uses())
+    }
+}
+
+/// The query that must precede a statement which can rebuild indexes or export a table.
+///
+/// # Errors
+/// It is a `DO` block that may call a routine which exports a table.
+pub fn preceding_check(
+    schema: &Schema,
+    statement: &[u8],
+    encoding: Encoding,
+) -> Result<Option<String>, Refusal> {
+    let Some(exporters) = &schema.exporters else { return Ok(None) };
+    let words = effects::names(statement);
+    match words.first().map_or("", String::as_str) {
+        "do" => {
+            let text = String::from_utf8_lossy(statement).to_lowercase();
+            if let Some(name) = exporters.keys().find(|name| mentions(&text, name)) {
+                return Err(Refusal::export(name));
+            } else if !mentions(&text, "copy") {
+                return Ok(None);
+            }
+            let code = quote::literal(&encoding.decode(statement)?);
+            Ok(Some(format!("select synapsedb.check_export({code})")))
+        }
+        "vacuum" if !words.iter().any(|word| word == "full") => Ok(None),
+        "cluster" | "reindex" | "vacuum" => {
+            // In other encodings, only the guard checks a name that is not ASCII.
+            let known = words.iter().filter(|word| encoding == Encoding::Utf8 || word.is_ascii());
+            let list = Vec::from_iter(known.map(|word| quote::literal(word))).join(", ");
+            Ok(Some(format!("select synapsedb.check_rebuild(array[{list}]::pg_catalog.name[])")))
+        }
+        _ => Ok(None),
     }
 }
 

@@ -36,9 +36,17 @@ pub struct Schema {
     /// The operators and built-in functions whose names can denote user code that other nodes must not run.
     #[serde(default)]
     pub overloaded: Vec<String>,
+    /// The dependents that may run `COPY table TO`; `None` if the server lacks `check_export()` and `check_rebuild()`.
+    #[serde(default)]
+    pub exporters: Option<BTreeMap<String, Vec<Use>>>,
 }
 
 impl Schema {
+    /// Whether this use of an object may run `COPY table TO`, which the server's guard does not see.
+    pub fn may_export(&self, name: &str, used: Use) -> bool {
+        self.exporters.as_ref().and_then(|all| all.get(name)).is_some_and(|it| it.contains(&used))
+    }
+
     /// The types in which a statement with these identifiers uses `synapsedb.shard_key`.
     pub fn key_types_of(&self, names: &[String]) -> Vec<KeyType> {
         names.iter().filter_map(|name| self.key_types.get(name)).flatten().copied().collect()

@@ -265,22 +265,47 @@ begin
 end
 $plain$;
 
--- REINDEX would make an invalid index valid without a trial. It fires no event trigger before PostgreSQL 17, so guard()
--- calls this function when the server plans the build. The table's owner cannot see the progress of another role.
+-- A rebuild would make an invalid index valid without a trial. Does nothing if the index is null.
+create or replace function synapsedb.refuse_rebuild(invalid regclass) returns void language plpgsql strict
+set search_path = pg_catalog, pg_temp as $refuse$
+begin
+    raise exception 'cannot rebuild the indexes of partially stored table % while it has an invalid index',
+            (select indrelid::regclass from pg_index where indexrelid = invalid)
+        using errcode = 'feature_not_supported', detail = format('Index %s was not checked in all shards. No index was rebuilt.', invalid),
+        hint = 'Drop the invalid indexes of the table, and create them again.';
+end
+$refuse$;
+
+-- VACUUM FULL and CLUSTER fire no event trigger, nor does REINDEX before PostgreSQL 17. Routers therefore call this function
+-- before such a statement, with its words. A statement that names no relation applies to a schema or to the database.
+create or replace function synapsedb.check_rebuild(words name[]) returns void language sql security definer
+set search_path = pg_catalog, pg_temp as $check$
+    select synapsedb.refuse_rebuild(indexrelid) from synapsedb.placement join pg_class t on t.oid = relation
+    join pg_namespace n on n.oid = t.relnamespace join pg_index on indrelid = relation join pg_class i on i.oid = indexrelid
+    where not indisvalid and not exists (select from pg_stat_progress_create_index where (datname, relid) = (current_database(), indrelid))
+        and (words && array[t.relname, i.relname] or case when words[1] = 'reindex' then 'database' = any (words) or words @> array['schema', nspname]
+            else not exists (select from pg_class where relname = any (words[2:]) and relkind in ('r', 'p', 'm')) end)
+$check$;
+
+-- For a REINDEX that no router has seen, guard() calls this function when the server plans the build of a B-tree. The table's owner
+-- cannot see the progress of another role.
 create or replace function synapsedb.check_reindex(target regclass) returns void language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $check$
-declare
-    invalid regclass;
 begin
     perform pg_stat_clear_snapshot();
-    select indexrelid into invalid from pg_index join pg_class c on c.oid = indexrelid, pg_stat_progress_create_index
+    perform synapsedb.refuse_rebuild(indexrelid) from pg_index join pg_class c on c.oid = indexrelid, pg_stat_progress_create_index
     where indrelid = target and not indisvalid and pid = pg_backend_pid()
         and (command = 'REINDEX' or command = 'REINDEX CONCURRENTLY' and relname !~ '_cc(new|old)[0-9]*$');
-    if found then
-        raise exception 'cannot reindex partially stored table % while it has an invalid index', target
-            using errcode = 'feature_not_supported', detail = format('Index %s was not checked in all shards.', invalid),
-            hint = 'Drop the invalid indexes of the table, and create them again.';
-    end if;
+end
+$check$;
+
+-- Follows ALTER TABLE, which can rebuild indexes.
+create or replace function synapsedb.check_rebuilt_indexes(tables oid[]) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $check$
+begin
+    perform synapsedb.refuse_rebuild(indexrelid) from synapsedb.invalid_index n
+    join pg_index i on indexrelid = to_regclass(n.name) join synapsedb.placement on relation = indrelid
+    where indrelid = any (tables) and indisvalid and synapsedb.is_own_xid(i.xmin);
 end
 $check$;
 
@@ -314,7 +339,7 @@ $check$;
 
 revoke all on function synapsedb.run_trial(jsonb), synapsedb.await_trial(jsonb), synapsedb.try_ddl(regclass[], jsonb),
     synapsedb.index_long_rows(regclass, name, name[], text), synapsedb.try_plain_index(),
-    synapsedb.warn_of_long_values(regclass, name, name[]) from public;
+    synapsedb.warn_of_long_values(regclass, name, name[]), synapsedb.check_rebuilt_indexes(oid[]) from public;
 
 do $trigger$
 begin

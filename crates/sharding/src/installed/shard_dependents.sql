@@ -1,5 +1,6 @@
 -- Finds the objects through which a statement can reach a partially stored table. The source text of routines decides only which
--- statements call a shard-local routine, and what is refused where no guard applies: in migration files, and by release 0.3.0.
+-- statements call a shard-local routine, and what is refused where no guard applies: for COPY TO, in migration files, and by
+-- release 0.3.0.
 
 -- The routines that use only the rows of one key. A renamed routine must be declared again.
 create table if not exists synapsedb.shard_local_routine (signature text primary key);
@@ -43,8 +44,37 @@ begin
 end
 $check$;
 
+-- Whether code may run COPY TO on a partially stored table, or on a table whose name it computes. That bypasses the planner, and thus
+-- the guard. A routine can copy only to a file or a program.
+create or replace function synapsedb.may_export(code text) returns boolean language plpgsql stable
+set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $export$
+declare
+    verb constant text := '\mcopy\s+(binary\s+)?[^\s(]*';
+    destination constant text := '\mto\s*(program\M|e?''|\$|%[0-9$]*[ls])';
+begin
+    if strpos(lower(code collate "C"), 'copy') = 0 then
+        return false;
+    end if;
+    return code collate "default" ~* (verb || '(%[0-9$]*[is]|(''|\$\w*\$)\s*(\|\||,))[^;]*' || destination)
+        or exists (select from synapsedb.placement join pg_class on oid = relation
+            where code collate "default" ~* (verb || synapsedb.name_pattern(relname) || '"?\s*(\([^;]*\))?\s*' || destination));
+end
+$export$;
+
+-- Routers call this function before a DO block that contains the word COPY.
+create or replace function synapsedb.check_export(code text) returns void language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $check$
+begin
+    if synapsedb.may_export(code) then
+        raise exception 'COPY table TO in a DO block is not supported with partially stored tables'
+            using errcode = 'feature_not_supported', hint = 'Use COPY (SELECT ...) TO, or send COPY as a statement of its own.';
+    end if;
+end
+$check$;
+
 -- `need` is `rows` for a table or a view whose rows a router can collect, `children` for a table whose writes must borrow
--- referencing rows, `local` if the node must store the statement's key, or `refused`. With `on_write`, only writes are affected.
+-- referencing rows, `local` if the node must store the statement's key, `export` after may_export(), or `refused`.
+-- With `on_write`, only writes are affected.
 create or replace function synapsedb.shard_dependents() returns table (class oid, object oid, name text, on_write boolean, need text, key_type text)
 language plpgsql stable set search_path = pg_catalog, pg_temp set standard_conforming_strings = on set jit = off as $dependents$
 #variable_conflict use_column
@@ -53,7 +83,7 @@ begin
         -- Strings and comments name no object. They are kept if the code has other kinds of quotes.
         select routine::oid, lanname, lower(case when code ~ '\\|/\*|\$\w*\$' then code
                 else regexp_replace(code, '("[^"]*")|--[^\n\r]*|''[^'']*''', '\1 ', 'g') end) as code,
-            routine::text in (select signature from synapsedb.shard_local_routine) as is_local
+            synapsedb.may_export(code) as may_export, routine::text in (select signature from synapsedb.shard_local_routine) as is_local
         from synapsedb.user_routine where lanname not in ('c', 'internal')
     ), reference (class, object, user_class, "user", kind) as materialized (
         select d.refclassid, d.refobjid, u.class, u.object, u.kind from pg_depend d, lateral (
@@ -78,6 +108,7 @@ begin
         union select 1255, routine, false, case when is_local then 'local' else 'refused' end, key_type
             from routine, (select distinct key_type from placed) types
             where lanname not in ('sql', 'plpgsql') or code ~ '\m(execute|\w+_to_xml\w*|ts_stat|ts_rewrite|crosstab\d?|connectby)\M'
+        union select 1255, routine, false, 'export', null from routine where may_export
         union
         select next.*, r.key_type from reached r, lateral (
             select f.user_class, f."user", f.kind not in ('view', 'use') or r.on_write,
@@ -85,7 +116,7 @@ begin
             from reference f where (f.class, f.object) = (r.class, r.object)
                 and case f.kind when 'key' then r.need = 'rows' when 'use' then not r.on_write else true end
             union all
-            select 1255, p.routine, false, case when p.is_local or r.need = 'local' then 'local' else 'refused' end
+            select 1255, p.routine, false, case when r.need in ('local', 'export') then r.need when p.is_local then 'local' else 'refused' end
             from routine p, lower(case r.class when 1255 then (select proname from pg_proc where oid = r.object limit 1)
                 else (select relname from pg_class where oid = r.object) end::text collate "default") word
             where r.need <> 'children' and (not r.on_write or p.code ~ '\m(insert|update|delete|merge|copy|truncate|refresh)\M')
@@ -107,7 +138,7 @@ begin
         return null;
     end if;
     return (with dependent as materialized (
-        select d.*, c.relkind, exists (select from pg_class o
+        select d.*, case when class = 1255 then 'call' when on_write then 'write' else 'read' end as use, c.relkind, exists (select from pg_class o
             where o.relname = c.relname and o.oid <> c.oid and o.relkind in ('r', 'p', 'v', 'm', 'f') and o.relpersistence <> 't')
             as is_ambiguous
         from synapsedb.shard_dependents() d left join pg_class c on (c.tableoid, c.oid) = (d.class, d.object)
@@ -136,9 +167,10 @@ begin
         'views', (select coalesce(jsonb_object_agg(name, rtrim(pg_get_viewdef(object), ';')), '{}') from view where is_expandable),
         'dependents', (select coalesce(jsonb_object_agg(name, needs), '{}') from (
             select name, jsonb_agg(jsonb_build_array(use, need) order by use, need) as needs from (
-                select name, case when class = 1255 then 'call' when on_write then 'write' else 'read' end as use, need
-                from dependent where need <> 'rows'
+                select name, use, need from dependent where need not in ('rows', 'export')
                 union select name, 'read', 'refused' from view where not is_expandable) uses group by name) names),
+        'exporters', (select coalesce(jsonb_object_agg(name, uses), '{}') from (
+            select name, jsonb_agg(distinct use) as uses from dependent where need = 'export' group by name) names),
         'key_types', (select coalesce(jsonb_object_agg(name, types), '{}') from (
             select name, jsonb_agg(distinct key_type) as types from dependent where need = 'local' group by name) names),
         'serials', array(select distinct relname from synapsedb.placement p, synapsedb.cross_shard_constraints(p.relation, null) s,

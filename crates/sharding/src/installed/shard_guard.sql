@@ -30,7 +30,7 @@ $guard$;
 create or replace function synapsedb.check_read(target oid, permit jsonb, stack text) returns boolean language plpgsql stable
 parallel safe set search_path = pg_catalog, pg_temp as $check$
 begin
-    if synapsedb.may_reindex() then
+    if synapsedb.may_reindex() or strpos(lower(left(stack, 500) collate "C"), 'reindex') > 0 then
         perform synapsedb.check_reindex(target);
     end if;
     if permit is null and current_setting('synapsedb.endpoint', true) is distinct from 'on' then
@@ -75,9 +75,9 @@ begin
     elsif strpos(statement, 'SELECT fk."') > 0 then
         return synapsedb.is_key_validation(target, stack);
     end if;
-    return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE) ONLY ".* OPERATOR[(]'
+    return statement ~ '(SELECT 1 FROM|AS r FROM|DELETE FROM|UPDATE) ONLY ".*"[.]".* OPERATOR[(]' and strpos(statement, '$1') > 0
         or statement !~ '^SQL function' and (substring(substr(stack, strpos(stack, chr(10))) from '(?n)^.{0,20}PL/pgSQL.*')
-            ~ 'synapsedb"?[.]"?[a-z0-9_]+"?[(]') is true;
+            ~ '(?<![A-Za-z0-9_$-])(pg_)?synapsedb"?[.]"?[a-z0-9_]+"?[(]') is true;
 end
 $internal$;
 

@@ -380,6 +380,7 @@ begin
     end if;
     if tg_event = 'ddl_command_end' and tg_tag in ('ALTER TABLE', 'ALTER SEQUENCE') and synapsedb.captures_ddl() then
         perform synapsedb.warn_of_unordered_values(relation, true) from synapsedb.distributed_tables where relation::oid = any (tables);
+        perform synapsedb.check_rebuilt_indexes(tables);
     end if;
     perform synapsedb.refresh_guards() where tg_tag ~ '^CREATE.* (TABLE|SCHEMA)$' and exists (select from synapsedb.placement);
     if is_relevant and tg_tag <> 'ALTER SEQUENCE' and exists (select from synapsedb.placement where nodes <> '{}') then

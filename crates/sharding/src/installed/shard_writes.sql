@@ -162,6 +162,7 @@ $report$;
 create or replace function synapsedb.track_truncate() returns trigger language plpgsql security definer
 set search_path = pg_catalog, pg_temp as $truncate$
 begin
+    perform synapsedb.refuse_rebuild(indexrelid) from pg_index where indrelid = tg_relid and not indisvalid;
     perform synapsedb.queue_commit_gate(), synapsedb.require_votes(null, (-1::bigint)::bit(64) || b'00');
     perform synapsedb.archive_entry(tg_relid, '{"reset": -1}');
     insert into synapsedb.borrowed_row (relation, key) values (tg_relid, 'truncated') on conflict do nothing;

@@ -10,6 +10,7 @@ mod isolation;
 mod migrations;
 mod plans;
 mod reads;
+mod routines;
 mod writes;
 mod zones;
 

@@ -9,6 +9,7 @@ use synapsedb_core::shard::ShardSet;
 use synapsedb_core::shard::schema::Schema;
 use synapsedb_cross_shard::{
     Analysis, Encoding, Execution, Needs, Permit, Refusal, check_fast_path, check_replication,
+    preceding_check,
 };
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{commits, effects, schema_lock};
@@ -276,6 +277,7 @@ impl Forwarder<'_, '_> {
         let mut hidden = Vec::from_iter(
             self.route_notice(all[first.number], first.shards, stored).map(|sql| (sql, Vec::new())),
         );
+        hidden.extend(self.checks(schema, &all, &statements)?);
         hidden.extend(self.rewrite(&all, &statements, execution)?);
         if !schema.is_guarded {
             for statement in &statements {
@@ -289,6 +291,25 @@ impl Forwarder<'_, '_> {
         self.shards.message.remote.preamble = Some(preamble);
         self.note_statements(&statements);
         Ok(())
+    }
+
+    /// The hidden statements that check the commands which bypass the guard.
+    fn checks(
+        &self,
+        schema: &Schema,
+        all: &[&[u8]],
+        statements: &[Statement],
+    ) -> Result<Vec<(String, Vec<usize>)>, Refusal> {
+        let (mut checks, mut has_dropped) = (Vec::new(), false);
+        for Statement { number, outline, .. } in statements {
+            // An earlier statement may drop the invalid index that prevents a rebuild.
+            if outline.defines_object || !outline.is_query && !has_dropped {
+                has_dropped |= verb(all[*number]) == "drop";
+                let check = preceding_check(schema, all[*number], self.encoding())?;
+                checks.extend(check.map(|sql| (sql, Vec::new())));
+            }
+        }
+        Ok(checks)
     }
 
     fn note_statements(&mut self, statements: &[Statement]) {

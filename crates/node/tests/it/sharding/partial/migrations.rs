@@ -206,7 +206,32 @@ async fn an_invalid_index_cannot_be_rebuilt(sharded: &Sharded) {
     for target in ["index failed", "table lone", "index concurrently failed"] {
         assert_refused(&ddl, &format!("reindex {target}"), "while it has an invalid index").await;
     }
-    retry(&ddl, "drop index failed, failed_ccnew").await;
+    retry(&ddl, "create procedure rebuild() language plpgsql as 'begin reindex index failed; end'")
+        .await;
+    let mut accepted = Vec::new();
+    for sql in [
+        "begin ;; set local max_parallel_maintenance_workers = 0 ;; reindex index failed",
+        "begin ;; call rebuild()",
+        "begin ;; truncate lone cascade",
+        "begin ;; alter table lone alter number type bigint",
+        "begin ;; cluster lone using lone_pkey",
+        "vacuum full lone",
+        "vacuum (full)",
+        "reindex schema public",
+    ] {
+        let result = attempt(&ddl, &Vec::from_iter(sql.split(" ;; "))).await;
+        if !result.as_ref().is_err_and(|error| error.1.contains("while it has an invalid index")) {
+            accepted.push(format!("{sql}: {result:?}"));
+            retry(&ddl, "rollback").await;
+        }
+    }
+    assert!(accepted.is_empty(), "{accepted:#?}");
+    for sql in
+        ["vacuum lone", "vacuum full part", "reindex table part", "alter table lone add extra int"]
+    {
+        retry(&ddl, sql).await;
+    }
+    retry(&ddl, "drop index failed; reindex table lone").await;
     retry(&ddl, "reindex table concurrently lone").await;
 }
 
