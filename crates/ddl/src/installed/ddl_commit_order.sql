@@ -124,7 +124,8 @@ begin
     end if;
     perform set_config('synapsedb.ddl_markers', markers || ' ' || marker, true);
     -- With immediate constraints, the checks have run already, and may not run again.
-    if current_setting('synapsedb.ddl_checked', true) <> '' and synapsedb.lock_ddl_commits(true) then
+    if current_setting('synapsedb.ddl_checked', true) <> '' then
+        perform synapsedb.lock_ddl_commits(true);
         perform synapsedb.set_ddl_markers();
     end if;
 end

@@ -69,21 +69,24 @@ async fn a_waiting_revoke_precedes_later_ddl() {
     let server = cluster.node(1).agent_server();
     let gate = server.session().await;
     gate.rows("select pg_advisory_lock(1)").await.unwrap();
-    let waits = async |condition: &str| {
-        let sql = format!("select count(*) > 0 from pg_stat_activity where {condition}");
-        eventually(condition, NOTICED, async || server.shows(&sql, &["t"]).await).await;
+    let waits = async |event: &str, count: &str| {
+        let sql = format!(
+            "select count(*) from pg_stat_activity
+            where wait_event = '{event}' and usename = 'synapsedb' and backend_xid is not null"
+        );
+        eventually(event, NOTICED, async || server.shows(&sql, &[count]).await).await;
     };
     let first = output(&cluster, "create table t (); insert into paused_commit default values");
     let revoke = async {
-        waits("wait_event = 'advisory' and usename = 'synapsedb'").await;
+        waits("advisory", "1").await;
         output(&cluster, "revoke usage on type state from public").await
     };
     let later = async {
-        waits("wait_event = 'PgSleep' and query ~ '^revoke usage'").await;
+        waits("PgSleep", "1").await;
         output(&cluster, "create table later ()").await
     };
     let release = async {
-        waits("wait_event = 'PgSleep' and query ~ '^create table later'").await;
+        waits("PgSleep", "2").await;
         gate.rows("select pg_advisory_unlock(1)").await.unwrap();
     };
     let (_, text, _, ()) = tokio::join!(first, revoke, later, release);
