@@ -195,6 +195,23 @@ fn a_node_without_a_block_above_an_import_returns_nothing() {
 }
 
 #[test]
+fn the_last_run_of_a_long_sequence_is_handed_over_or_lost() {
+    let mut simulation = Simulation::new(1, i32::MAX.into(), false);
+    // This is in the last block before those of the other nodes.
+    simulation.import(1, i64::from(i32::MAX) - 3 * 65_536 - 10_000, true);
+    simulation.check_all();
+    simulation.draw(1, 1);
+    let last = simulation.draw(1, 1).unwrap();
+    for (step, node) in (1..).zip([2, 1]) {
+        simulation.switch_over(node);
+        assert_eq!(simulation.draw(node, 1), Some(last + step));
+    }
+    simulation.primary = Some(3);
+    simulation.step(3, |allocation| allocation.plan(true));
+    assert_eq!(simulation.draw(3, 1), None);
+}
+
+#[test]
 fn values_remain_unique_when_the_type_is_widened() {
     let mut simulation = Simulation::new(1, 32_767, false);
     simulation.draw(2, 5);
