@@ -1,6 +1,7 @@
 //! Clients that share a pool of one connection see only their own state, and do not starve each other.
 
 mod login_state;
+mod placeholders;
 mod prepared;
 
 use synapsedb_dev::client::Server;
@@ -12,6 +13,7 @@ use crate::router_transparency::script::{bind, execute, parse, q, raw, run, sync
 use crate::router_transparency::wire::{Wire, cancel, needs_sync_before_query};
 use crate::{NOTICED, binary};
 
+/// Clients that set this parameter share connections with others only if the database has a default for it.
 const TENANT: &str = "select coalesce(current_setting('app.tenant', true), '')";
 /// Unlike a plain call, this does not reserve the connection for the client.
 const PID: &str = "select pid from pg_stat_activity where pid = pg_backend_pid()";
@@ -62,7 +64,8 @@ async fn await_value(server: &Server, sql: &str, expected: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_way_to_set_a_parameter_affects_only_its_client() {
-    let setup = "create table command as select 'set app.tenant = x' as text; grant select on command to public;
+    let setup = "alter database spellings set app.tenant = '';
+        create table command as select 'set app.tenant = x' as text; grant select on command to public;
         create function run_stored() returns void language plpgsql as 'begin execute (table command); end'";
     let pool = Pool::new("spellings", setup).await;
     let long = format!("select '{}' = ''; set app.tenant = x", "a".repeat(2 << 20));
@@ -117,6 +120,7 @@ async fn leaving_the_default_role_affects_only_one_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_unrecognized_statements_reaches_no_other_client() {
     let setup = "create role hidden role synapsedb; create sequence counter; grant usage on counter to public;
+        alter database unrecognized set app.tenant = '';
         create function run(reversed text) returns void language plpgsql
             as $$ begin execute 'select 1;' || reverse(reversed); end $$";
     let pool = Pool::new("unrecognized", setup).await;
@@ -299,7 +303,8 @@ async fn clients_cannot_execute_each_others_statements() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canceled_reset_closes_the_connection() {
-    let setup = "create or replace function pg_catalog.pg_advisory_unlock_all() returns void
+    let setup = "alter database canceled_reset set app.tenant = '';
+        create or replace function pg_catalog.pg_advisory_unlock_all() returns void
         language sql as 'select pg_sleep(600)'";
     let pool = Pool::new("canceled_reset", setup).await;
     let (mut first, mut second) = (pool.client().await, pool.client().await);

@@ -2,12 +2,59 @@
 
 use super::commits::{full_texts, texts};
 use super::effects::runs_code;
+use super::lexer::{Lexer, is_any};
 use super::set_targets;
 use super::tokens::{Tokens, has_verb};
 use super::traits::{Flags, Traits, contains};
 
 const QUERY_VERBS: &[&str] =
     &["select", "insert", "update", "delete", "merge", "with", "values", "table", "copy", "("];
+
+/// A longer query string is not examined by [`openings`].
+const OPENING_BYTES_MAX: usize = 8 * 1024;
+
+/// The part that a statement plays before a transaction's first query. Only [`Self::Other`] can read a parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Opening {
+    /// BEGIN or START TRANSACTION.
+    Begin,
+    /// SET or RESET.
+    Setup,
+    /// A SELECT without a table that calls nothing but `set_config`.
+    SetConfig,
+    /// A plain COMMIT or ROLLBACK.
+    End,
+    /// Anything else.
+    Other,
+}
+
+/// The statements of a query string, each with its part.
+pub fn openings(text: &[u8]) -> impl Iterator<Item = (&[u8], Opening)> {
+    let is_long = text.len() > OPENING_BYTES_MAX;
+    let statements = texts(if is_long { b"" } else { text }).map(|it| (it, opening(it)));
+    statements.chain(is_long.then_some((text, Opening::Other)))
+}
+
+fn opening(statement: &[u8]) -> Opening {
+    let mut words = Lexer::new(statement).map(|token| &statement[token.start..token.end]);
+    let mut previous = words.next().unwrap_or_default();
+    let (opening, is_plain) = if is_any(previous, &["begin", "start"]) {
+        (Opening::Begin, true)
+    } else if is_any(previous, &["set", "reset"]) {
+        (Opening::Setup, !words.any(|word| is_any(word, &["snapshot"])))
+    } else if is_any(previous, &["commit", "end", "rollback", "abort"]) {
+        (Opening::End, words.all(|word| is_any(word, &["work", "transaction"])))
+    } else {
+        let is_select = is_any(previous, &["select"]);
+        let is_simple = |word| {
+            let before = std::mem::replace(&mut previous, word);
+            !is_any(word, &["from", "table", "into"])
+                && (word != b"(" || is_any(before, &["set_config"]))
+        };
+        (Opening::SetConfig, is_select && words.all(is_simple))
+    };
+    if is_plain { opening } else { Opening::Other }
+}
 
 /// The identifier in the first SET TRANSACTION SNAPSHOT of a query string, if it is well-formed.
 pub fn imported_snapshot(text: &[u8]) -> Option<String> {
@@ -107,6 +154,32 @@ mod tests {
         for text in ["set transaction snapshot '../x'", "set snapshot to '1'", "select 'snapshot'"]
         {
             assert_eq!(imported_snapshot(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_listed_statements_cannot_read_a_parameter() {
+        for (text, expected) in [
+            ("START TRANSACTION READ ONLY", Opening::Begin),
+            ("set local a.b = 'from ('", Opening::Setup),
+            (
+                "select pg_catalog.set_config('a.b', $1::text, true), set_config($2, '', false)",
+                Opening::SetConfig,
+            ),
+            ("rollback work", Opening::End),
+            ("commit and chain", Opening::Other),
+            ("rollback to s", Opening::Other),
+            ("show a.b", Opening::Other),
+            ("set transaction snapshot '1'", Opening::Other),
+            ("select set_config('a.b', current_setting('a.b', true), true)", Opening::Other),
+            ("select set_config('a.b', name, true) from tenant", Opening::Other),
+            ("select 1 union table tenant", Opening::Other),
+        ] {
+            assert_eq!(
+                Vec::from_iter(openings(text.as_bytes()).map(|it| it.1)),
+                [expected],
+                "{text}"
+            );
         }
     }
 

@@ -28,6 +28,15 @@ pub fn of(text: &[u8]) -> Vec<Target> {
     }
 }
 
+/// Like [`of`], but also with the SET clauses of other commands, such as CREATE FUNCTION and UPDATE.
+pub fn with_clauses(text: &[u8]) -> impl Iterator<Item = Target> {
+    let positions = std::iter::successors(Some(Reader::new(text)), |reader| {
+        let mut next = reader.clone();
+        next.tokens.next().map(|_| next)
+    });
+    positions.filter_map(|reader| at(reader, text, true))
+}
+
 /// The target of the command or call with which a fragment of SQL starts.
 pub fn at_start(fragment: &[u8]) -> Option<Target> {
     at(Reader::new(fragment), fragment, true)

@@ -33,6 +33,8 @@ pub(crate) struct Account {
     pub(crate) role_oid: Cell<Option<u32>>,
     /// A client has called `currval` or `lastval`.
     pub(crate) reads_sequence_values: Cell<bool>,
+    /// A client may have created a custom parameter.
+    pub(crate) has_placeholders: Cell<bool>,
     /// The role or the database had a `CONNECTION LIMIT` at the last login.
     pub(crate) is_limited: Cell<bool>,
     pools: RefCell<Vec<Rc<Pool>>>,
@@ -145,6 +147,7 @@ impl Account {
             keys: RefCell::default(),
             role_oid: Cell::new(None),
             reads_sequence_values: Cell::new(false),
+            has_placeholders: Cell::new(false),
             is_limited: Cell::new(false),
             pools: RefCell::default(),
             identity: RefCell::default(),

@@ -24,6 +24,7 @@ use super::connect_error::ConnectError;
 use super::dial::Address;
 use super::isolation::Usage;
 use super::pending_responses::PendingResponses;
+use super::placeholders::Names;
 use super::prepared::PreparedStatements;
 use super::sequence_state::Residue;
 use super::settings::{Settings, is_local_scope};
@@ -59,6 +60,8 @@ pub(crate) struct Connection {
     pub(crate) startup: Rc<Settings>,
     /// The settings that differ from those of a new session without startup settings.
     pub(crate) applied: Rc<Settings>,
+    /// The custom parameters that its clients have created.
+    pub(crate) placeholders: Names,
     /// Whether its transactions are read-only by a setting of the router's own, which is not in `applied`.
     pub(crate) guarded: bool,
     /// What it has reported (ParameterStatus).
@@ -507,6 +510,7 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         defaults: None,
         startup: Rc::clone(&none),
         applied: none,
+        placeholders: Names::new(),
         guarded: false,
         reported_first: Rc::clone(&reported),
         reported,

@@ -4,10 +4,12 @@
 //! run since the last reset is known to leave no state.
 
 use std::cell::OnceCell;
+use std::cmp::Reverse;
 use std::rc::{Rc, Weak};
 
 use super::baseline::Baseline;
 use super::connection::Connection;
+use super::placeholders::Names;
 use super::session_entry::SessionEntry;
 use super::settings::{Settings, without_application};
 
@@ -41,6 +43,14 @@ pub(crate) struct Usage {
     tenure: OnceCell<Rc<()>>,
 }
 
+/// The custom parameters that may exist on a client's connection.
+#[derive(Clone)]
+pub(crate) enum Tolerance {
+    /// The request cannot read them.
+    Any,
+    Only(Rc<Names>),
+}
+
 /// A client's requirements for a pooled connection.
 #[derive(Clone)]
 pub(crate) struct Claim {
@@ -50,6 +60,7 @@ pub(crate) struct Claim {
     /// See [`Connection::guarded`].
     pub(crate) guarded: bool,
     pub(crate) routines_version: u64,
+    pub(crate) tolerance: Tolerance,
 }
 
 impl Usage {
@@ -93,7 +104,13 @@ impl Claim {
     /// Whether the client may use a connection, if necessary after a reset.
     pub(super) fn accepts(&self, server: &Connection) -> bool {
         let can_reset = server.usage.leftover != Leftover::Permanent && !server.has_login_trigger;
-        server.packet.serves(&self.baseline.packet) && (can_reset || !self.needs_reset(server))
+        let is_tolerable = || match &self.tolerance {
+            Tolerance::Any => true,
+            Tolerance::Only(names) => server.placeholders.is_subset(names),
+        };
+        server.packet.serves(&self.baseline.packet)
+            && (can_reset || !self.needs_reset(server))
+            && (server.placeholders.is_empty() || is_tolerable())
     }
 
     /// Whether this client was the last to use a connection.
@@ -102,17 +119,20 @@ impl Claim {
     }
 
     /// Orders acceptable connections by the work that they cause for this client and for others.
-    pub(super) fn cost(&self, server: &Connection) -> u8 {
+    pub(super) fn cost(&self, server: &Connection) -> impl Ord + use<> {
         let is_clean = server.usage.leftover == Leftover::None;
         let is_ready = server.is_as(&self.wanted, self.guarded);
-        match self.owns(server) {
+        let work = match self.owns(server) {
             true if is_ready && !is_clean => 0,
             _ if is_ready && is_clean => 1,
             true => 2,
             false if !server.usage.has_live_client() => 3,
             false if is_clean => 4,
             false => 5,
-        }
+        };
+        // The fewer placeholders a connection has, the more clients it can serve. An acceptable connection with
+        // permanent state is this client's.
+        (server.usage.leftover != Leftover::Permanent, Reverse(server.placeholders.len()), work)
     }
 
     /// Whether a connection has the client's settings, apart from `application_name`.

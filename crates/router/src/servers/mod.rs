@@ -41,6 +41,7 @@ pub(crate) mod isolation;
 mod lock_waits;
 mod outages;
 pub(crate) mod pending_responses;
+pub(crate) mod placeholders;
 pub(crate) mod pool;
 pub(crate) mod prepared;
 pub(crate) mod queue;

@@ -141,7 +141,7 @@ fn state_query(server: &Connection, user: &str, names: &BTreeSet<String>) -> Str
 }
 
 /// The condition that `pg_settings` lacks a parameter. Only that view shows whether a session has set an extension's.
-fn is_unlisted(name: &str) -> String {
+pub(super) fn is_unlisted(name: &str) -> String {
     let flags = format!("pg_catalog.pg_settings_get_flags({})", quote::literal(name));
     format!("('NO_SHOW_ALL' operator(pg_catalog.=) any ({flags})) is not false")
 }

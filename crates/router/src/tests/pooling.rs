@@ -46,7 +46,10 @@ async fn settings_follow_their_client_across_server_connections() {
     a.batch_execute("set search_path = pg_catalog, public; set my.tenant = 'a'").await.unwrap();
     a.batch_execute("set default_transaction_read_only = on").await.unwrap();
     assert_eq!(value(&b, "show search_path").await, "\"$user\", public");
-    assert_eq!(value(&b, "select current_setting('my.tenant', true)").await, "");
+    assert_eq!(
+        value(&b, "select coalesce(current_setting('my.tenant', true), 'none')").await,
+        "none"
+    );
     assert_eq!(value(&b, "show default_transaction_read_only").await, "off");
     assert_eq!(value(&a, "show search_path").await, "pg_catalog, public");
     assert_eq!(value(&a, "show my.tenant").await, "a");

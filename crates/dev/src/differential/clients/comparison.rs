@@ -6,7 +6,6 @@ use super::connection::{Reply, Response};
 use crate::differential::failure::{Failure, Symptom};
 use crate::differential::sandbox::SUCCESS;
 
-const UNDEFINED_OBJECT: &str = "42704";
 /// Starts the name of a column that shows a custom parameter.
 const CUSTOM_PREFIX: &str = "app.";
 /// A column with a constant that was evaluated during parse analysis.
@@ -18,8 +17,6 @@ const SEQUENCE_COLUMNS: [&str; 3] = ["nextval", "currval", "lastval"];
 /// A documented difference that reveals no data of another client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Allowance {
-    EmptyParameter,
-    UndefinedParameter,
     ParameterNameCase,
     Reanalysis,
     ApplicationName,
@@ -40,8 +37,6 @@ pub(super) struct Comparison {
 impl Allowance {
     pub(super) fn description(self) -> &'static str {
         match self {
-            Self::EmptyParameter => "an undefined custom parameter was empty",
-            Self::UndefinedParameter => "an empty custom parameter was undefined",
             Self::ParameterNameCase => "the name of a custom parameter had another letter case",
             Self::ApplicationName => "application_name was empty in the transaction that reset it",
             Self::Reanalysis => "a statement was analyzed again under the client's own settings",
@@ -56,15 +51,7 @@ impl Comparison {
         expected: &Response,
         actual: &Response,
     ) -> Result<(), Failure> {
-        let has_same_status = expected.replies.last() == actual.replies.last();
-        if has_same_status && sqlstate(expected) == UNDEFINED_OBJECT && is_empty_parameter(actual) {
-            self.allowances.push(Allowance::EmptyParameter);
-        } else if has_same_status
-            && sqlstate(actual) == UNDEFINED_OBJECT
-            && is_empty_parameter(expected)
-        {
-            self.allowances.push(Allowance::UndefinedParameter);
-        } else if !self.replies_match(client, &expected.replies, &actual.replies) {
+        if !self.replies_match(client, &expected.replies, &actual.replies) {
             let detail =
                 format!("plain server: {}\ncluster:      {}", describe(expected), describe(actual));
             let (expected, actual) = (sqlstate(expected).to_owned(), sqlstate(actual).to_owned());
@@ -121,8 +108,6 @@ impl Comparison {
                 return previous.map_or(is_new, |previous| previous == actual);
             }
             _ if expected == actual => return true,
-            (None, Some("")) if is_custom(column) => Allowance::EmptyParameter,
-            (Some(""), None) if is_custom(column) => Allowance::UndefinedParameter,
             (Some(_), Some("")) if expected == self.reset_application.as_deref() => {
                 Allowance::ApplicationName
             }
@@ -153,17 +138,6 @@ fn is_other_case(expected: &[String], actual: &[String]) -> bool {
     is_custom(expected) && expected != actual && expected.eq_ignore_ascii_case(actual)
 }
 
-/// Whether the response consists of one empty custom parameter.
-fn is_empty_parameter(response: &Response) -> bool {
-    let replies = response.replies.iter().filter(|reply| !matches!(reply, Reply::Other(_)));
-    match replies.collect::<Vec<_>>().as_slice() {
-        [Reply::Columns(names), Reply::Row(values), Reply::Tag(_), Reply::Ready(_)] => {
-            names.iter().all(|name| is_custom(name)) && *values == [Some(String::new())]
-        }
-        _ => false,
-    }
-}
-
 fn describe(response: &Response) -> String {
     let message = response.error.as_ref().map(|error| format!(" {error}")).unwrap_or_default();
     format!("{:?}{message}", response.replies)
@@ -177,7 +151,7 @@ mod tests {
     fn values_of_other_clients_are_never_allowed() {
         let mut comparison = Comparison::default();
         for (client, column, expected, actual, is_match) in [
-            (1, "app.tenant", None, Some(""), true),
+            (1, "app.tenant", None, Some(""), false),
             (1, "app.tenant", None, Some("north"), false),
             (1, "app.tenant", Some("north"), Some(""), false),
             (1, "note", None, Some(""), false),

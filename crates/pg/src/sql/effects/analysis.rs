@@ -423,6 +423,9 @@ impl Analysis {
                     !is_known || parse_settings::change(name.as_bytes()) != Change::Nothing;
                 self.effects.insert_if(affects_parsing && !prefix.contains('.'), E::SetsParsing);
                 self.effects.insert(&[E::SetsLocally]);
+                if is_known && name.contains('.') && name != COMMIT_SCOPE {
+                    self.effects.insert_item(Item::LocalSetting(name.into()));
+                }
             }
             (false, true) if name.contains('.') => {
                 self.effects.insert_item(Item::Setting(name.into()))

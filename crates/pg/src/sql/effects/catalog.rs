@@ -79,7 +79,16 @@ impl Analyzer {
                 "write" => graph.define(Access::Write, name, &dependency(code)),
                 "insert" => graph.define(Access::Insert, name, &dependency(code)),
                 // The server replans by itself for another search path.
-                "setting" if code != "search_path" => graph.add(name, Effect::SetsLocally),
+                "setting" if code != "search_path" => {
+                    let mut analysis = Analysis::default();
+                    analysis.effects.insert(&[Effect::SetsLocally]);
+                    if code.contains('.') {
+                        analysis
+                            .effects
+                            .insert_item(Item::LocalSetting(code.to_ascii_lowercase().into()));
+                    }
+                    graph.define(Access::Call, name, &analysis);
+                }
                 _ => {}
             }
         }
@@ -159,6 +168,7 @@ impl Catalog {
                 Item::ConflictLock(_)
                 | Item::WriterLock(_)
                 | Item::Setting(_)
+                | Item::LocalSetting(_)
                 | Item::Sequence(_)
                 | Item::Missing(_) => {
                     resolved.insert_item(item.clone());
@@ -336,6 +346,7 @@ fn generalized(effects: &Effects) -> Effects {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),
             Item::Setting(_)
+            | Item::LocalSetting(_)
             | Item::RowLock(_)
             | Item::WriterLock(_)
             | Item::ConflictLock(_)

@@ -90,6 +90,8 @@ pub enum Effect {
 pub enum Item {
     /// Changes this custom parameter for the session.
     Setting(Arc<str>),
+    /// Changes it for the transaction, or for the duration of a call.
+    LocalSetting(Arc<str>),
     /// Advances the sequence with this OID.
     Sequence(u32),
     /// Locks rows of this table.
@@ -117,6 +119,7 @@ impl Item {
     pub(super) fn generalization(&self) -> Effect {
         match self {
             Self::Setting(_) => Effect::SetsComputed,
+            Self::LocalSetting(_) => Effect::SetsLocally,
             Self::Sequence(_) => Effect::DrawsAny,
             Self::RowLock(_) | Self::ConflictLock(_) | Self::TableLock(_) => Effect::LocksAny,
             Self::WriterLock(_) => Effect::NodeLocal,
@@ -210,7 +213,7 @@ impl Effects {
                 | Item::TableLock(_)
                 | Item::WriterLock(_)
                 | Item::Missing(_) => true,
-                Item::Setting(_) => false,
+                Item::Setting(_) | Item::LocalSetting(_) => false,
             })
     }
 

@@ -302,6 +302,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         let statements = crate::sql::split_accepted(&text).unwrap_or_default();
         lexical.insert_if(statements.iter().any(|it| it.tag.ends_with(" ROLE")), E::ChangesRoles);
         for name in set_targets::of(text.as_bytes()).into_iter().filter_map(|it| it.custom_name()) {
+            lexical.insert_item(Item::LocalSetting(name.as_str().into()));
             lexical.insert_item(Item::Setting(name.into()));
         }
         let parsed = catalog.of_parsed(text.as_bytes());

@@ -39,6 +39,7 @@ impl Session {
         routing.leave_home(context, shards);
         let follows_parse =
             std::mem::replace(&mut statements.is_only_preparing, only_prepares(&client.inbox));
+        settings.placeholders.examine(context, statements, &client.inbox, !shards.is_distributed());
         if split.is_active() {
             tokio::select! {
                 biased;
@@ -86,6 +87,7 @@ impl Session {
         server.is_as(&claim.wanted, claim.guarded)
             && claim.baseline.values_missing_on(server).is_empty()
             && !claim.needs_reset(server)
+            && self.settings.placeholders.names.is_subset(&server.placeholders)
             && !self.sequences.must_discard(&self.context, &self.settings, server)
     }
 
@@ -214,6 +216,7 @@ impl Session {
         self.routing.stay_at(&self.context, server.node());
         self.split.note_node(server.node());
         self.settings.custom.assign();
+        self.settings.placeholders.assign(&server);
         self.statements.revalidation.awaited = None;
         self.settings.effects.expire_validation();
         self.commit.scope = ScopeState::of(&server);
@@ -327,7 +330,8 @@ impl Session {
             if self.sequences.must_discard(&self.context, &self.settings, &server) {
                 server.discard_sequences().await?;
             }
-            session_state::restore(&mut server, &claim.wanted, claim.guarded, interner).await
+            session_state::restore(&mut server, &claim.wanted, claim.guarded, interner).await?;
+            server.create_placeholders(&self.settings.placeholders.names).await
         };
         let Err(error) = restored.await else { return Ok(server) };
         pool.close(server);

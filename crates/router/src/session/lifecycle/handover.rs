@@ -13,6 +13,7 @@ use synapsedb_pg::sql::statement::OwnSetting;
 use super::{Greeting, Phase, Session};
 use crate::route::token;
 use crate::servers::baseline::{Baseline, Packet, Parameters};
+use crate::servers::placeholders;
 use crate::servers::sequence_state::Values;
 use crate::servers::session_entry::{Client, SessionEntry};
 use crate::servers::settings::Settings;
@@ -60,6 +61,20 @@ pub(crate) struct HandoverState {
     defaults: Option<Settings>,
     #[serde(default)]
     statement_origins: Vec<StatementOrigin>,
+    #[serde(default)]
+    placeholders: Option<BTreeSet<String>>,
+}
+
+impl HandoverState {
+    /// An earlier release reports only the parameters that the session has set beyond a transaction.
+    fn take_placeholders(&mut self) -> BTreeSet<String> {
+        let is_new = |name: &&String| {
+            placeholders::is_custom(name) && !self.first_settings.contains_key(*name)
+        };
+        self.placeholders
+            .take()
+            .unwrap_or_else(|| self.settings.keys().filter(is_new).cloned().collect())
+    }
 }
 
 impl Session {
@@ -98,6 +113,7 @@ impl Session {
             settings: Settings::clone(self.settings.wanted()),
             reported: self.settings.reported.values().clone(),
             own: own.into_iter().chain(route).map(named).collect(),
+            placeholders: Some(BTreeSet::clone(&self.settings.placeholders.names)),
             custom: self.settings.custom.names,
             home: self.routing.reading.home,
             roams: self.routing.reading.roams,
@@ -129,6 +145,8 @@ impl Session {
             account.proved(Keys::from_bytes(packed.keys));
             account.role_oid.set(packed.role_oid);
         }
+        let placeholders = packed.take_placeholders();
+        account.has_placeholders.update(|it| it || !placeholders.is_empty());
         let baseline = Rc::new(Baseline {
             packet: Packet::new(&packed.parameters, &servers.settings),
             statement_timeout_ms: packed.statement_timeout_ms,
@@ -157,6 +175,7 @@ impl Session {
             ReportedParameters::new(servers.settings.intern(packed.reported));
         session.sequences.saved = packed.sequence_values;
         session.settings.custom.names = packed.custom;
+        session.settings.placeholders.names = Rc::new(placeholders);
         (session.routing.reading.home, session.routing.reading.roams) = (packed.home, packed.roams);
         for (name, body) in &packed.prepared {
             let statement = session.settings.parse_state.statement(

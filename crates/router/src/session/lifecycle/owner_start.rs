@@ -37,6 +37,7 @@ impl Session {
         if self.context.is_held_by_move() {
             self.shards.await_shard_move(&self.context).await;
         }
+        self.settings.placeholders.examine_after_begin(&self.statements, &self.client.inbox);
         let checkout = self.begin_on_owner().await;
         checkout.inspect_err(|_| self.client.responder.abort())
     }

@@ -7,6 +7,7 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::{Checkout, Session};
 use crate::servers::connection::{Connection, QueryError};
+use crate::servers::isolation::Leftover;
 use crate::servers::session_state;
 use crate::session::client::pacing::Pacing;
 use crate::session::commit::endpoint_marker;
@@ -49,6 +50,7 @@ impl Session {
             return Some(checkout);
         }
         self.sequences.read_values(&self.context, &self.settings, &mut checkout.server).await;
+        self.settings.save_placeholders(&self.context, &mut checkout.server).await;
         // If the connection was lost meanwhile, the pool discards it, and the session continues.
         self.release(checkout);
         None
@@ -59,6 +61,10 @@ impl Session {
         let server = &mut *checkout.server;
         if self.settings.effects.is_pending() {
             Box::pin(self.verify_effects(server)).await;
+        }
+        if self.settings.custom.has_computed() {
+            // A reset would not remove the parameter, and no list has its name.
+            server.usage.note(Leftover::Permanent);
         }
         // EXECUTE does not show the names that a prepared statement computes.
         if self.context.entry.pin.get() != Some(session_state::PREPARED)
@@ -81,6 +87,7 @@ impl Session {
         };
         self.settings.add_traits(effects::traits_of(&found));
         self.settings.custom.note_effects(&found);
+        self.settings.placeholders.note_effects(&self.context, server, &found);
         leftover::note_effects(server, &found, &self.settings.effects);
         self.sequences.note_effects(&found);
     }
@@ -223,6 +230,7 @@ impl Session {
         !self.context.keeps_server()
             && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
             && self.settings.custom.pin(false).is_none()
+            && !self.settings.placeholders.is_pending()
             && !self.sequences.is_pending()
             && !self.settings.effects.is_pending()
             && !self.is_ending()

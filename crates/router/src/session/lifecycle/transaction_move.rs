@@ -3,6 +3,8 @@
 //! An open transaction moves too if it can be started again without a visible difference: it is rolled back, and its
 //! BEGIN, SET and SAVEPOINT statements are repeated on the other node.
 
+use std::ops::ControlFlow;
+
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::{Flags, Traits};
@@ -62,18 +64,46 @@ impl Session {
         }
     }
 
-    async fn move_pooled(&mut self, mut checkout: Checkout, node: Option<NodeId>) -> Continuation {
-        let mut setup = match self.moves.suspend(&mut checkout.server).await {
+    /// Moves the transaction to another connection on its route if possible, and lets the waiting request continue.
+    async fn change_connection(&mut self, checkout: Checkout) -> Continuation {
+        let may_move = match checkout.server.status {
+            b'T' => self.moves.history.is_only_setup(),
+            status => status == b'I',
+        };
+        if !may_move || self.context.keeps_server() {
+            return Ok(Some(self.continue_request(checkout)));
+        }
+        match self.suspend(checkout).await {
+            ControlFlow::Continue(setup) => self.resume(setup).await,
+            ControlFlow::Break(result) => result,
+        }
+    }
+
+    /// Rolls back the transaction and releases its connection. Returns the statements that start it again, unless the
+    /// connection is lost or the session is pinned.
+    async fn suspend(
+        &mut self,
+        mut checkout: Checkout,
+    ) -> ControlFlow<Continuation, Option<String>> {
+        let setup = match self.moves.suspend(&mut checkout.server).await {
             Ok(setup) => setup,
-            Err(error) => return self.lose(checkout, &error).await,
+            Err(error) => return ControlFlow::Break(self.lose(checkout, &error).await),
         };
         if self.needs_no_inspection() {
             self.release(checkout);
         } else if let Some(pinned) = self.save_and_release(checkout).await {
             self.moves.set_obstacle(self.context.entry.pin.get().map(Obstacle::State));
-            return self.resume_on(pinned, setup).await;
+            return ControlFlow::Break(self.resume_on(pinned, setup).await);
         }
         self.commit.note_settings(setup.as_deref().unwrap_or_default().as_bytes(), Flags::MAY_SET);
+        ControlFlow::Continue(setup)
+    }
+
+    async fn move_pooled(&mut self, checkout: Checkout, node: Option<NodeId>) -> Continuation {
+        let mut setup = match self.suspend(checkout).await {
+            ControlFlow::Continue(setup) => setup,
+            ControlFlow::Break(result) => return result,
+        };
         if node.is_some() && self.context.route().to == Endpoint::Write {
             self.context.entry.route.set(Route { to: Endpoint::Read, guarded: true });
             self.shards.end_transaction(&self.context);
@@ -83,9 +113,14 @@ impl Session {
             self.shards.reset_message();
         }
         let only = std::mem::replace(&mut self.routing.reading.only, node);
-        let checkout = self.check_out(None).await;
+        let resumed = self.resume(setup).await;
         self.routing.reading.only = only;
-        match checkout {
+        resumed
+    }
+
+    /// Checks out a connection for a suspended transaction.
+    async fn resume(&mut self, setup: Option<String>) -> Continuation {
+        match self.check_out(None).await {
             Ok(checkout) => self.resume_on(checkout, setup).await,
             Err(failure) => {
                 if setup.is_some() {
@@ -269,6 +304,9 @@ impl Session {
                     Some(node) => self.move_to_node(node, checkout).await,
                     None => self.resume_on(checkout, None).await,
                 };
+            }
+            MoveAction::ChangeConnection => {
+                return Box::pin(self.change_connection(checkout)).await;
             }
             MoveAction::MoveToSlots => return Box::pin(self.move_to_slots(checkout)).await,
             MoveAction::ValidateCatalog => {

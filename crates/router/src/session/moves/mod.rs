@@ -32,6 +32,7 @@ struct SnapshotImport {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MoveAction {
     ValidateCatalog,
+    ChangeConnection,
     MoveToPrimary,
     MoveToSlots,
     MoveToSnapshot,

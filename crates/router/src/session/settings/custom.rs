@@ -13,7 +13,7 @@ use crate::session::effects::Examination;
 use crate::session::shards::bind::Parameters;
 
 /// The maximum number of names that are taken from the statements of one client.
-const NAMES_MAX: usize = 1_000;
+pub(super) const NAMES_MAX: usize = 1_000;
 /// In a statement that is not examined, a parameter's name must end within this distance from its SET.
 const FRAGMENT_BYTES: usize = 256;
 
@@ -60,6 +60,10 @@ impl CustomSettings {
 
     pub(crate) fn note_unlisted(&mut self) {
         self.has_unlisted = true;
+    }
+
+    pub(crate) fn has_computed(&self) -> bool {
+        self.has_computed
     }
 
     pub(crate) fn has_setter(&self) -> bool {

@@ -4,6 +4,7 @@ mod custom;
 pub(super) mod leftover;
 pub(super) mod parameters;
 mod parse_context;
+mod placeholders;
 pub(super) mod unsaved;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use crate::servers::settings::{COMMIT_SCOPE, Settings};
 use custom::CustomSettings;
 use parameters::ReportedParameters;
 use parse_context::ParseState;
+use placeholders::Placeholders;
 use unsaved::UnsavedState;
 
 /// A session's PostgreSQL settings.
@@ -29,6 +31,7 @@ pub(crate) struct ClientSettings {
     pub(super) parse_state: ParseState,
     pub(super) reported: ReportedParameters,
     pub(super) custom: CustomSettings,
+    pub(super) placeholders: Placeholders,
     pub(super) effects: SessionEffects,
     pub(super) unsaved: UnsavedState,
     traits: Flags,
@@ -43,6 +46,7 @@ impl ClientSettings {
             parse_state: ParseState::new(&worker.statements, baseline),
             reported: ReportedParameters::new(Rc::clone(&baseline.reported)),
             custom: CustomSettings::default(),
+            placeholders: Placeholders::default(),
             effects: SessionEffects::new(context),
             unsaved: UnsavedState::default(),
             traits: Flags::default(),
@@ -63,6 +67,7 @@ impl ClientSettings {
             wanted,
             guarded,
             routines_version: context.worker.schema.routines(),
+            tolerance: self.placeholders.tolerance(),
         }
     }
 
@@ -150,7 +155,7 @@ impl ClientSettings {
             && !self.traits().has(Flags::SETS_SCOPE.with(Flags::SETS_UNNAMED))
             && session_state::read_custom(
                 server,
-                &self.custom.names,
+                &self.placeholders.without_foreign(server, self.custom.names.clone()),
                 &context.worker.servers.settings,
             )
             .await;
@@ -158,6 +163,16 @@ impl ClientSettings {
             self.wanted = Rc::clone(&server.applied);
         }
         is_saved
+    }
+
+    /// Finds out which custom parameters the transaction has created, after its settings have been saved.
+    pub(super) async fn save_placeholders(
+        &mut self,
+        context: &SessionContext,
+        server: &mut Connection,
+    ) {
+        self.wanted.keys().for_each(|name| self.placeholders.note(context, server, name));
+        self.placeholders.save(server).await;
     }
 
     /// The custom settings that the session may have on its server connection.
@@ -169,7 +184,8 @@ impl ClientSettings {
         // Unknown code can call any routine.
         let reachable = self.custom.has_unknown.then(|| self.effects.total_on(server.node()));
         let names = self.custom.names.union(&self.custom.guessed).chain(known).cloned();
-        names.chain(scope).chain(reachable.iter().flat_map(custom::settings)).collect()
+        let names = names.chain(scope).chain(reachable.iter().flat_map(custom::settings));
+        self.placeholders.without_foreign(server, names.collect())
     }
 
     /// Whether the server may read a text with these traits differently, because backslashes escape in plain strings.

@@ -192,7 +192,8 @@ impl Demand {
                 Item::WriterLock(table) => {
                     self.needs_primary |= !catalog.keys.contains_key(&**table)
                 }
-                Item::Setting(_) | Item::Sequence(_) | Item::Missing(_) => {}
+                Item::Setting(_) | Item::LocalSetting(_) | Item::Sequence(_) | Item::Missing(_) => {
+                }
             }
         }
         for target in locked {

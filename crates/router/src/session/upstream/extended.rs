@@ -28,6 +28,9 @@ impl Forwarder<'_, '_> {
         {
             self.settings.parse_state.note_literal_change();
         }
+        if traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY)) {
+            self.settings.placeholders.note_bind(self.context, self.server, parse, bind);
+        }
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
         let references = self.references(current, traits);

@@ -191,6 +191,7 @@ impl<'a> Forwarder<'a, '_> {
     fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
         if let Some(step) = self
             .skip_failed_query(tag, length)
+            .or_else(|| self.avoid_placeholders(tag))
             .or_else(|| self.find_effects(tag, length))
             .or_else(|| self.place_message(tag, length))
             .or_else(|| self.follow_batch_snapshot(tag))
@@ -397,7 +398,7 @@ impl<'a> Forwarder<'a, '_> {
 
     /// Records the effects of the current statement, which is about to run.
     fn note_effects(&mut self, text: &[u8]) {
-        let ClientSettings { effects, custom, parse_state, .. } = self.settings;
+        let ClientSettings { effects, custom, placeholders, parse_state, .. } = self.settings;
         if self.context.baseline.dedicated.is_none() {
             effects.note_execution(text);
             self.sequences.note_effects(&effects.current().effects);
@@ -406,6 +407,7 @@ impl<'a> Forwarder<'a, '_> {
         if !self.commit.wrapper.is_ending() {
             leftover::note_statement(self.server, text, effects);
         }
+        placeholders.note_statement(self.context, self.server, (text, current));
         custom.note_execution(text);
         custom.guess_names(text, current);
         if !current.effects.is_trivial() {
