@@ -41,6 +41,9 @@ pub trait DatabaseService: Send + Sync {
     /// Waits for a limited time until a new or suspended database on `node` is replicated.
     fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission>;
 
+    /// The databases whose owner, privileges or settings on `node` may have changes that no quorum has yet.
+    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<String>>>;
+
     /// Closes the agent's sessions on `node` that would make PostgreSQL reject a command of `role`.
     fn prepare(
         &self,

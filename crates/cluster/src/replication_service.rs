@@ -57,6 +57,9 @@ pub trait ReplicationService: Send + Sync {
 
     /// Whether the server's configuration sets the commit scope.
     fn is_scope_configured(&self) -> bool;
+
+    /// Whether the database's large objects are replicated.
+    fn replicates_large_objects(&self) -> bool;
 }
 
 /// Changes that logical decoding omits, so that an agent otherwise finds them only by polling.
@@ -64,6 +67,9 @@ pub trait ReplicationService: Send + Sync {
 pub struct PolledChanges {
     /// Roles or other global objects may have changed.
     pub globals: bool,
+    /// With `globals`: `REASSIGN OWNED` may have changed the owners of objects.
+    #[serde(default)]
+    pub owners: bool,
     /// The OIDs of the sequences that may have been set.
     pub sequences: BTreeSet<u32>,
     /// Any sequence may have been set.

@@ -59,7 +59,12 @@ pub(super) async fn run(member: &Member, epoch: Epoch) -> Option<String> {
     let taken_over = async {
         let news = take_over(member, epoch, patience).await?;
         await_global_transactions(member).await;
-        tokio::join!(take_over_sequences(member, epoch), member.replication.take_over_roles());
+        let take_over_globals = async {
+            // The privileges and settings of a database can name a new role.
+            member.replication.take_over_roles().await;
+            member.databases.take_over_properties().await;
+        };
+        tokio::join!(take_over_sequences(member, epoch), take_over_globals);
         Some(news)
     };
     tokio::select! {

@@ -253,6 +253,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
             .iter()
             .find_map(unshared_backups)
             .into_iter()
+            .chain(nodes.iter().find_map(|node| lossy_failover(node.status.as_ref()?)))
             .chain(nodes.iter().filter_map(missing_heartbeats))
             .collect(),
         notes: unoptimized_agents(&nodes).into_iter().collect(),
@@ -293,6 +294,35 @@ fn takeover(node: &NodeReport) -> Option<TakeoverStatus> {
 
 fn unshared_backups(node: &NodeReport) -> Option<String> {
     component(node.status.as_ref()?, "backup")?["unshared"].as_str().map(str::to_owned)
+}
+
+/// Prints the warning of [`lossy_failover`], if the newest node of this host has it.
+pub(super) fn warn_of_lossy_failover(cluster: &Cluster) {
+    let warning = cluster.here().last().and_then(|node| {
+        let (_, body) = get(node, node.ports.raft, "/status").ok()?;
+        lossy_failover(&serde_json::from_str(&body).ok()?)
+    });
+    if let Some(warning) = warning {
+        super::eprint_line(format_args!("warning: {warning}"));
+    }
+}
+
+/// The warning for a node whose write endpoint acknowledges commits that the next primary may not have.
+fn lossy_failover(status: &Value) -> Option<String> {
+    let durability = &component(status, "replication")?["durability"];
+    let remedy = match durability["members"].as_array()?.len() {
+        0 => return None,
+        1 => "add a third node with `synapsedb node join`",
+        _ => {
+            "run `synapsedb config set replication.durability.endpoint_class quorum` and `synapsedb update run`"
+        }
+    };
+    (durability["endpoint_class"] == "local").then(|| {
+        format!(
+            "the write endpoint uses durability class local, so acknowledged commits can be missing after a \
+             failover; {remedy}"
+        )
+    })
 }
 
 fn missing_heartbeats(node: &NodeReport) -> Option<String> {

@@ -278,3 +278,71 @@ async fn commit_that_blocks_decoding_is_confirmed() {
     }
     cluster.assert_equal_rows().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_wait_is_an_error_if_a_new_cursor_or_trigger_suppresses_warnings() {
+    let cluster = binary().lay_out(1);
+    let node = cluster.node(1);
+    cluster.start().await;
+    node.sql("create table t (v int)").await;
+    lose_the_quorum(node).await;
+    let cursor =
+        "declare held cursor with hold for select set_config('client_min_messages', 'error', true)";
+    let trigger = "create function quiet() returns trigger language plpgsql as $$ begin
+            set local client_min_messages = error; return null; end $$;
+        create constraint trigger quiet after insert on t initially deferred for each row execute function quiet()";
+    let mut responses = Vec::new();
+    for definition in [cursor, trigger] {
+        let settings = [("synchronous_commit", "on")];
+        let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &settings).await;
+        for sql in ["begin", definition, "insert into t values (1)"] {
+            assert_eq!(wire.query(sql).await.last().unwrap(), "Z T", "{sql}");
+        }
+        responses.push(tokio::select! {
+            response = wire.query("commit") => response.concat(),
+            never = cancel_every_wait(node) => match never {},
+        });
+    }
+    assert!(responses.iter().all(|response| response.contains("C=08007")), "{responses:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_operator_is_warned_if_a_failover_can_lose_commits() {
+    let mut cluster = binary().lay_out(2);
+    cluster.start().await;
+    let warning = "acknowledged commits can be missing after a failover";
+    let status = cluster.command(&["status"]);
+    assert!(status.contains(warning) && status.contains("add a third node"), "{status}");
+    cluster.join(None);
+    cluster.wait_ready().await;
+    eventually("the warning ends", NOTICED, async || {
+        let status = cluster.binary().run(&["status", "--data", cluster.data().to_str().unwrap()]);
+        let status = String::from_utf8(status.stdout).unwrap();
+        (status.contains("HEALTHY") && !status.contains(warning)).then_some(()).ok_or(status)
+    })
+    .await;
+    let node = cluster.node(3);
+    node.stop();
+    node.configure("replication.durability.endpoint_class", "local");
+    node.start();
+    eventually("the warning names the setting", NOTICED, async || {
+        let status = cluster.binary().run(&["status", "--data", cluster.data().to_str().unwrap()]);
+        let status = String::from_utf8(status.stdout).unwrap();
+        status.contains("endpoint_class quorum").then_some(()).ok_or(status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_nodes_fail_over_in_class_local_if_a_server_fails() {
+    let cluster = crate::cluster(2).await;
+    let (write, node) = (cluster.write_endpoint(), "select current_setting('port')");
+    assert_eq!(write.value(CLASS).await, "local");
+    let port = write.value(node).await;
+    let is_primary = |node: &&Node| node.server().port.to_string() == port;
+    cluster.nodes().iter().find(is_primary).unwrap().kill_postgres();
+    eventually("the other node is the primary", NOTICED, async || {
+        write.shows(&format!("{node} <> '{port}'"), &["t"]).await
+    })
+    .await;
+}

@@ -7,6 +7,8 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 
 use crate::failover::make_primary;
 use crate::orphans::bank::Bank;
+use crate::router_transparency::script::{Step, q, raw, x};
+use crate::router_transparency::wire::Wire;
 use crate::{NOTICED, shared};
 
 /// The `psql` output of statements, with all notices.
@@ -193,4 +195,43 @@ async fn rows_of_partitioned_tables_are_replicated_to_the_correct_partitions() {
     cluster.all_show_as(3, look).await;
     one.sql("drop table sliced").await;
     cluster.all_show("select to_regclass('sliced_25_0') is null", &["t"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn code_with_a_local_effect_gets_one_warning_per_session() {
+    let cluster = crate::cluster(2).await;
+    let main = superuser(&cluster, cluster.write_endpoint()).await;
+    let local = main.in_database("postgres");
+    let routines = "create function add(name text) returns void language plpgsql
+            as $$ begin execute format('create table %I ()', name || md5(random()::text)); end $$;
+        create function stage() returns void language sql as 'create temp table if not exists s ()'";
+    for server in [&main, &local] {
+        server.sql(routines).await;
+    }
+    let warnings = async |server: &Server, request: Step| {
+        let (mut wire, _) = Wire::login(server, &[("client_min_messages", "warning")]).await;
+        let response = [request.on(&mut wire).await, request.on(&mut wire).await].concat();
+        assert!(!response.iter().any(|it| it.starts_with('E')), "{response:?}");
+        response.iter().filter(|it| it.starts_with('N') && it.contains("not replicated")).count()
+    };
+    let defined = "create or replace function own() returns void language sql
+        as 'create table if not exists own ()'; select own()";
+    let mut counts = vec![
+        warnings(&local, q("select add('a')")).await,
+        warnings(&local, q(defined)).await,
+        warnings(&local, q("select stage()")).await,
+        warnings(&main, q("select add('a')")).await,
+        warnings(&main, q("select lo_from_bytea(0, 'a')")).await,
+    ];
+    cluster.command(&["large-objects", "disable", "--yes"]);
+    eventually("a write gets the warning", NOTICED, async || {
+        let text = psql(&main, "select lo_from_bytea(0, 'b')");
+        text.contains("synapsedb large-objects enable").then_some(()).ok_or(text)
+    })
+    .await;
+    // lo_creat(-1), as libpq calls it.
+    let call = [&957_u32.to_be_bytes()[..], &[0, 0, 0, 1, 0, 0, 0, 2], b"-1", &[0, 0]].concat();
+    counts.push(warnings(&main, x([raw(b'F', &call)])).await);
+    counts.push(warnings(&main, q("select lo_get(oid) from pg_largeobject_metadata")).await);
+    assert_eq!(counts, [1, 1, 0, 0, 0, 1, 0]);
 }

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use synapsedb_dev::Cluster;
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{Cluster, eventually};
 
-use crate::NOTICED;
 use crate::not_replicated::{psql, superuser};
 use crate::orphans::bank::{Bank, deposit};
-use crate::router_transparency::script::{bind, execute, parse, sync, x};
+use crate::router_transparency::script::{bind, execute, parse, q, sync, x};
 use crate::router_transparency::wire::Wire;
 
 /// Runs requests at the write endpoint, and kills the primary directly after the last response.
@@ -67,10 +66,10 @@ async fn changes_in_an_additional_database_survive_a_failover() {
     Cluster::start(&bank).await;
     let endpoint = fail_after(&bank, None, &["revoke connect on database shop from public"]).await;
     let privilege = "select has_database_privilege('clerk', 'shop', 'connect')";
-    eventually("the privilege is revoked", NOTICED, async || {
-        endpoint.shows(privilege, &["f"]).await
-    })
-    .await;
+    assert_eq!(endpoint.value(privilege).await, "f");
+    Cluster::start(&bank).await;
+    let endpoint = fail_after(&bank, None, &["alter database shop set work_mem = '7MB'"]).await;
+    assert_eq!(endpoint.in_database("shop").value("show work_mem").await, "7MB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,4 +231,126 @@ async fn a_new_primary_continues_above_the_rows_of_an_unnoticed_overrun() {
     let endpoint = fail_after(&bank, None, &[load]).await;
     let next = "select nextval('loaded_id_seq') between 9001 and 20000, nextval('falling_id_seq') < -17000";
     assert_eq!(endpoint.value(next).await, "t|t");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_of_all_global_objects_are_published_before_the_response() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = superuser(&bank, bank.endpoint(bank.others(primary)[0])).await;
+    endpoint.sql("create database shop").await;
+    let setup = "create role old; create role heir; create table lot (); alter table lot owner to old;
+        create function run(command text) returns void language plpgsql as 'begin execute command; end';
+        create function limit_to(name text, n int) returns void language plpgsql
+            as $$ begin execute format('alter database %I connection limit %s', name, n::text); end $$;
+        create function ignore() returns event_trigger language plpgsql as 'begin end';
+        create table stored (command) as values ('create role fetched')";
+    endpoint.sql(setup).await;
+    let (mut wire, _) = Wire::login(&endpoint, &[]).await;
+    wire.value("set allow_in_place_tablespaces = on").await;
+    let long = format!("grant connect on database shop to heir /*{}*/", " ".repeat(1 << 20));
+    let servers = [primary.agent_server(), primary.agent_server().in_database("shop")];
+    let [main, shop] = [&servers[0].session().await, &servers[1].session().await];
+    let mut unpublished = Vec::new();
+    for (sql, observer, definition) in [
+        ("alter database synapsedb set work_mem = '6MB'", main, "6MB"),
+        ("alter database shop set work_mem = '7MB'", shop, "7MB"),
+        ("alter database shop owner to old", shop, r#""owner": "old""#),
+        ("comment on database shop is 'first'", shop, "first"),
+        ("comment on role heir is 'second'", main, "second"),
+        ("select limit_to('shop', 77)", shop, "77"),
+        ("grant set on parameter log_statement to heir", main, "log_statement"),
+        ("create tablespace spare location ''", main, "spare"),
+        ("grant create on tablespace spare to heir", main, "spare.*heir"),
+        ("create event trigger quiet on sql_drop execute function ignore()", main, "quiet"),
+        ("alter event trigger quiet disable", main, r#""enabled": "D""#),
+        ("select run('create role supplied')", main, "supplied"),
+        ("select run(command) from stored", main, "fetched"),
+        (&long, shop, "heir"),
+        ("reassign owned by old to heir", shop, r#""owner": "heir""#),
+    ] {
+        let response = wire.query(sql).await;
+        assert!(!response.iter().any(|it| it.starts_with(['E', 'N'])), "{sql:.60}: {response:?}");
+        let published = format!(
+            "select from synapsedb.global_object where concat(name, definition) ~ '{definition}'"
+        );
+        if observer.query(&published, &[]).await.unwrap().is_empty() {
+            unpublished.push(format!("{sql:.60}"));
+        }
+    }
+    wire.query("reassign owned by heir to old").await;
+    let owner = "select owner::regrole from synapsedb.owned where object = 'lot'::regclass";
+    assert_eq!((main.rows(owner).await.unwrap(), unpublished), (vec!["old".to_owned()], vec![]));
+    bank.all_show("select tableowner from pg_tables where tablename = 'lot'", &["old"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setval_in_unknown_code_or_a_long_query_is_published_before_the_response() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = bank.endpoint(primary);
+    let setup = "create sequence ticket;
+        create function run(command text) returns void language plpgsql as 'begin execute command; end';
+        create function eval(value text) returns void language plpgsql
+            as $$ begin execute 'select ' || value; end $$;
+        create table stored (command) as values ('select setval(''ticket'', 40000000)')";
+    endpoint.sql(setup).await;
+    let padding = format!("select 1 /*{}*/", " ".repeat(1 << 20));
+    let bound = |sql, value| x([parse("", sql), bind("", &[value]), execute("", 0), sync()]);
+    let requests = [
+        q("select run('select setval(''ticket'', 10000000)')"),
+        q("select eval('setval(''ticket'', 20000000)')"),
+        bound("select eval($1)", "setval('ticket', 30000000)"),
+        q("select run(command) from stored"),
+        q(&format!("{padding}; select setval('ticket', 50000000)")),
+        bound(&format!("{padding}, setval('ticket', $1)"), "60000000"),
+        q("alter sequence ticket rename to voucher; select setval('voucher', 70000000)"),
+    ];
+    let (observer, mut published) = (primary.agent_server().session().await, Vec::new());
+    for request in requests {
+        let response = request.on(&mut Wire::login(&endpoint, &[]).await.0).await;
+        let newest = "select coalesce(max(upto), 0) / 10000000 from synapsedb.sequence_taken
+            where sequence_name in ('ticket', 'voucher')";
+        published.extend(observer.rows(newest).await.unwrap());
+        assert!(!response.iter().any(|it| it.starts_with(['E', 'N'])), "{response:?}");
+    }
+    assert_eq!(published, ["1", "2", "3", "4", "5", "6", "7"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blocked_role_change_does_not_affect_other_requests() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = superuser(&bank, bank.endpoint(primary)).await;
+    let setup = "create sequence ticket; create table note (v text);
+        create function run(command text) returns void language plpgsql as 'begin execute command; end';
+        create function add(value text) returns text language plpgsql as $$ begin
+            execute 'insert into note select ' || value;
+            return case when value = '' then 'could not create user' end; end $$";
+    endpoint.sql(setup).await;
+    let (blocker, observer) = (primary.session().await, primary.agent_server().session().await);
+    let (first, second) = (endpoint.session().await, endpoint.session().await);
+    second.rows("select setval('ticket', 10000000)").await.unwrap();
+    blocker.rows("select pg_advisory_lock(7305802114)").await.unwrap();
+    let set = async {
+        let waiting = "select pid from pg_stat_activity
+            where application_name ~ 'publication' and wait_event = 'advisory'";
+        while observer.rows(waiting).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        second.rows("select setval('ticket', 20000000)").await.unwrap();
+        observer.rows(waiting).await.unwrap().len()
+    };
+    let (_, still_waiting) = tokio::join!(first.rows("create role blocked"), set);
+    // A request that waited for the agent would get a warning.
+    let mut delayed = Vec::new();
+    for sql in [
+        "select add('1')".to_owned(),
+        "select run('sel' || 'ect 1')".to_owned(),
+        format!("insert into note values ('{}')", "v".repeat(1 << 20)),
+    ] {
+        let response = Wire::login(&endpoint, &[]).await.0.query(&sql).await;
+        delayed.extend(response.into_iter().filter(|it| it.starts_with(['E', 'N'])));
+    }
+    assert_eq!((still_waiting, delayed), (1, vec![]));
 }

@@ -8,6 +8,8 @@ use utoipa::ToSchema;
 pub struct DurabilityBody {
     /// The default class of sessions: `local`, `quorum` or `applied`.
     pub class: &'static str,
+    /// The default class at the write and split endpoints.
+    pub endpoint_class: &'static str,
     /// Whether the server enforces the durability classes.
     pub in_force: bool,
     /// Why it does not.

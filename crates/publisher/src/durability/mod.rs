@@ -306,6 +306,7 @@ impl Durability {
         };
         DurabilityBody {
             class: name(self.config().class),
+            endpoint_class: name(self.endpoint_class()),
             in_force: reason.is_none(),
             reason,
             state,

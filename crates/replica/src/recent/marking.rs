@@ -1,4 +1,4 @@
-//! The facts about the database that decide which endpoint transactions the routers mark.
+//! The facts about the database that decide which endpoint transactions the routers mark, or warn of.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,6 +10,7 @@ use synapsedb_pg::client::Client;
 pub struct MarkingRules {
     is_forbidden: AtomicBool,
     is_scope_configured: AtomicBool,
+    has_local_large_objects: AtomicBool,
 }
 
 impl MarkingRules {
@@ -23,6 +24,11 @@ impl MarkingRules {
         self.is_scope_configured.load(Ordering::Relaxed)
     }
 
+    /// Whether the database's large objects are replicated.
+    pub fn replicates_large_objects(&self) -> bool {
+        !self.has_local_large_objects.load(Ordering::Relaxed)
+    }
+
     /// Reads the facts from the catalogs.
     ///
     /// # Errors
@@ -31,6 +37,7 @@ impl MarkingRules {
         let row = client.query_one_again(include_str!("sql/marking_rules.sql"), &[]).await?;
         self.is_forbidden.store(!row.get::<_, bool>(0), Ordering::Relaxed);
         self.is_scope_configured.store(row.get(1), Ordering::Relaxed);
+        self.has_local_large_objects.store(row.get(2), Ordering::Relaxed);
         Ok(())
     }
 }

@@ -38,6 +38,8 @@ pub(super) struct Announcement {
 /// The running components of a database.
 pub(super) struct Instance {
     pub(super) replication: monitoring::Handle,
+    /// A survey has found a change of the database's owner, privileges or settings.
+    pub(super) is_altered: AtomicBool,
     pub(super) surface: ApiSurface,
     pub(super) stop: Shutdown,
     pub(super) task: Mutex<Option<JoinHandle<Result<()>>>>,

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use synapsedb_cluster::database_service::{AdditionalDatabase, Admission, DatabaseService};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
@@ -27,7 +27,7 @@ use super::commands::Request;
 use super::entry::{Entry, InUse};
 use super::instances::{ComponentFactory, Manager, WAIT_MAX};
 use super::positions::Publishing;
-use super::{admission, commands, reopening};
+use super::{admission, commands, properties, reopening};
 use crate::monitoring;
 
 /// Queries and resumes the additional databases. Without any, all methods return immediately.
@@ -113,6 +113,17 @@ impl Handle {
         reopening::reopen_everywhere(&self.0, None).await;
     }
 
+    /// Applies the privileges and settings that the active databases have received. After a failure, the next poll
+    /// does so.
+    pub async fn take_over_properties(&self) {
+        let applied = join_all(self.0.instances().iter().map(|it| properties::apply(it))).await;
+        for error in applied.into_iter().filter_map(Result::err) {
+            tracing::warn!(
+                "could not apply the latest settings of a database before accepting writes: {error:#}"
+            );
+        }
+    }
+
     /// Verifies that no database contains orphans of this node's earlier terms.
     pub async fn check_no_orphans(&self, limit: Duration) -> Result<()> {
         let (state, here) = (self.0.state(), self.0.here());
@@ -165,6 +176,12 @@ impl DatabaseService for Handle {
             task.await
                 .unwrap_or_else(|_| Admission::Unreplicated("the agent is stopping".to_owned()))
         })
+    }
+
+    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<String>>> {
+        let manager = self.0.clone();
+        let task = self.0.runtime.spawn(async move { properties::altered(&manager, node).await });
+        Box::pin(async { task.await? })
     }
 
     fn prepare(
@@ -314,5 +331,9 @@ impl ReplicationService for Database {
 
     fn is_scope_configured(&self) -> bool {
         self.rule(ReplicationService::is_scope_configured)
+    }
+
+    fn replicates_large_objects(&self) -> bool {
+        self.rule(ReplicationService::replicates_large_objects)
     }
 }

@@ -4,7 +4,7 @@
 //! that is not in its spool, and a commit is acknowledged only when its own database has released it.
 //!
 //! **Layers:** `dump` ← `entry` · `lag` · `survey` ←
-//! `instances` ← `archive_hold` ← `contents` · `positions` · `roles` ·
+//! `instances` ← `archive_hold` ← `contents` · `positions` · `properties` · `roles` ·
 //! `status` · `wal_watch` ← `clones` · `reports` ← `commands` · `metrics` · `steps` ← `admission` · `reopening` ←
 //! `handle` · `suspension` ← `api` · `reseed` · `task` · `verification`
 
@@ -21,6 +21,7 @@ mod instances;
 mod lag;
 mod metrics;
 mod positions;
+mod properties;
 mod reopening;
 mod reports;
 mod reseed;
@@ -73,6 +74,7 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
     clones::serve(&manager);
     commands::serve(&manager);
     positions::serve(&manager);
+    properties::serve(&manager);
     reopening::serve(&manager);
     reports::serve(&manager);
     reseed::serve(&manager);

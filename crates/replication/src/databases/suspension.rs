@@ -2,7 +2,7 @@
 //! preventing freezing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result};
@@ -23,9 +23,9 @@ use tokio::time::sleep;
 
 use super::entry::{Entry, Instance};
 use super::instances::{Manager, POLL, WAIT_MAX};
-use super::roles;
 use super::steps::{DROP_SLOT, LIMIT_SLOT_WAIT};
 use super::survey::Observed;
+use super::{properties, roles};
 
 pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observed) -> Result<()> {
     let (main, id) = (manager.node(), entry.id);
@@ -79,6 +79,7 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
         task,
         started: Instant::now(),
         published: AtomicU64::new(0),
+        is_altered: AtomicBool::new(false),
     })));
     Ok(())
 }
@@ -86,12 +87,10 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
 /// Applies the settings that a database received just before its suspension. The instance only polls for them, and
 /// less often under load.
 pub(super) async fn apply_globals(manager: &Manager, entry: &Entry) -> Result<()> {
-    let Some(instance) = entry.instance() else { return Ok(()) };
-    if !manager.is_active(entry.id) && instance.node().activity.is_installed() {
-        let client = instance.node().shared_sql().await?;
-        client.batch_execute(include_str!("sql/apply_globals.sql")).await?;
+    match entry.instance().filter(|_| !manager.is_active(entry.id)) {
+        Some(instance) => properties::apply(&instance).await,
+        None => Ok(()),
     }
-    Ok(())
 }
 
 /// Stops the instance, if there is one, and closes its sessions. Returns the error with which it had failed.

@@ -167,6 +167,9 @@ impl Reconciler<'_> {
                     found.new_version.as_ref().filter(|_| entry.is_ready.load(Ordering::Relaxed))
                 {
                     entry.touch();
+                    if let Some(instance) = entry.instance() {
+                        instance.is_altered.store(true, Ordering::SeqCst);
+                    }
                     manager.node().writes.report_to_others(|name| name == found.name());
                     client
                         .execute(

@@ -307,4 +307,8 @@ impl ReplicationService for Handle {
     fn is_scope_configured(&self) -> bool {
         self.parts.recent.marking.is_scope_configured()
     }
+
+    fn replicates_large_objects(&self) -> bool {
+        self.parts.recent.marking.replicates_large_objects()
+    }
 }

@@ -22,27 +22,33 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 /// The lock's holder can be an open transaction of the application that is waiting.
 const SETTINGS: &[(&str, &str)] = &[("lock_timeout", "2s")];
 const PUBLISH_GLOBALS: &str = "select synapsedb.settle_globals_if_changed(true, false, false)";
+const OWNERS_MARK: &str = "select synapsedb.owners_mark()";
+const PUBLISH_OWNERS: &str = "select synapsedb.tell_owners()";
 const APPLY_GLOBALS: &str = "select synapsedb.settle_globals(false, true)";
 
-/// The session that confirms commits, and the runtime that drives it, since callers may run on other event loops.
+/// The sessions, and the runtime that drives them, since callers may run on other event loops.
 pub(crate) struct Publication {
-    session: Mutex<Option<Session>>,
+    confirming: Mutex<Option<Session>>,
+    /// It can wait for a client's lock, which must not delay the confirmation of other changes.
+    publishing: Mutex<Option<Session>>,
     runtime: runtime::Handle,
 }
 
+/// Concurrent callers share the result of one attempt.
 struct Session {
     client: Client,
-    /// A quorum has the commits before this time, so concurrent callers share one confirmation.
-    confirmed: Option<Instant>,
-    /// The same for the changes of global objects.
-    confirmed_globals: Option<Instant>,
-    /// The start of the last attempt that timed out on a lock. Earlier callers do not repeat the wait.
-    blocked_globals: Option<Instant>,
+    /// The start of the last attempt that succeeded.
+    succeeded: Option<Instant>,
+    /// The start of the last attempt that timed out on a lock.
+    blocked: Option<Instant>,
+    /// The fingerprint of the published owners.
+    owners: String,
 }
 
 impl Publication {
     pub(crate) fn new() -> Self {
-        Self { session: Mutex::new(None), runtime: runtime::Handle::current() }
+        let (confirming, publishing) = Default::default();
+        Self { confirming, publishing, runtime: runtime::Handle::current() }
     }
 }
 
@@ -76,43 +82,64 @@ async fn publish_locally(parts: &Subsystems, changes: &PolledChanges) -> Result<
     let selected = (!changes.any_sequence).then(|| changes.sequences.iter().copied().collect());
     let announced =
         if changes.has_sequences() { parts.sequences.announce(selected).await } else { Ok(()) };
-    // One locked sequence must not keep the other changes from being confirmed.
-    confirm(parts, changes.globals).await.and(announced)
+    let published =
+        if changes.globals { publish_globals(parts, changes.owners).await } else { Ok(()) };
+    // One locked object must not keep the other changes from being confirmed.
+    confirm(parts).await.and(published).and(announced)
 }
 
-/// Waits until a quorum has all earlier commits, and optionally the current global objects.
-async fn confirm(parts: &Subsystems, with_globals: bool) -> Result<()> {
-    let (asked, mut session) = (Instant::now(), parts.publication.session.lock().await);
-    let Session { client, confirmed, confirmed_globals, blocked_globals } = match &mut *session {
-        Some(open) if !open.client.is_closed() => open,
-        closed => closed.insert(Session {
-            client: parts.recent.node.sql_with("publication", SETTINGS).await?,
-            confirmed: None,
-            confirmed_globals: None,
-            blocked_globals: None,
-        }),
-    };
-    if Some(asked) < if with_globals { *confirmed_globals } else { *confirmed } {
+async fn publish_globals(parts: &Subsystems, with_owners: bool) -> Result<()> {
+    let (asked, mut guard) = (Some(Instant::now()), parts.publication.publishing.lock().await);
+    let session = open(parts, &mut guard).await?;
+    if asked < session.succeeded && !with_owners {
         return Ok(());
     }
-    let started = Instant::now();
-    if with_globals {
-        ensure!(Some(asked) >= *blocked_globals, "another transaction has locked the roles");
-        let published = client.batch_execute(PUBLISH_GLOBALS).await;
-        if published.as_ref().is_err_and(|it| it.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
-            *blocked_globals = Some(started);
-        }
-        published.context("could not publish the roles")?;
+    ensure!(asked >= session.blocked, "another transaction has locked the roles");
+    let started = Some(Instant::now());
+    let published = session.client.batch_execute(PUBLISH_GLOBALS).await;
+    if published.as_ref().is_err_and(|it| it.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)) {
+        session.blocked = started;
     }
+    published.context("could not publish the roles")?;
+    session.succeeded = started;
+    if with_owners {
+        let mark: String = session.client.query_one_again(OWNERS_MARK, &[]).await?.get(0);
+        if mark != session.owners {
+            let published = session.client.batch_execute(PUBLISH_OWNERS).await;
+            published.context("could not publish the owners")?;
+            session.owners = mark;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until a quorum has all earlier commits.
+async fn confirm(parts: &Subsystems) -> Result<()> {
+    let (asked, mut guard) = (Some(Instant::now()), parts.publication.confirming.lock().await);
+    let Session { client, succeeded, .. } = open(parts, &mut guard).await?;
+    if asked < *succeeded {
+        return Ok(());
+    }
+    let started = Some(Instant::now());
     parts.durability.expect_waiting();
     let row = client.query_one_again(include_str!("sql/confirm_commits.sql"), &[]).await?;
     let is_confirmed = parts.durability.is_confirmed(row.get::<_, &str>(0).parse()?);
     ensure!(is_confirmed, "the wait for the quorum has ended without a confirmation");
-    *confirmed = Some(started);
-    if with_globals {
-        *confirmed_globals = Some(started);
-    }
+    *succeeded = started;
     Ok(())
+}
+
+async fn open<'s>(parts: &Subsystems, session: &'s mut Option<Session>) -> Result<&'s mut Session> {
+    let open = match session.take().filter(|open| !open.client.is_closed()) {
+        Some(open) => open,
+        None => Session {
+            client: parts.recent.node.sql_with("publication", SETTINGS).await?,
+            succeeded: None,
+            blocked: None,
+            owners: String::new(),
+        },
+    };
+    Ok(session.insert(open))
 }
 
 /// Applies the changes of roles that this node has received, without waiting for the next poll.

@@ -146,6 +146,9 @@ impl ResponseForwarder<'_> {
         if let Some(warnings) = self.completion.publication.take_warnings() {
             splice.output_at(at).put_slice(&warnings);
         }
+        if let Some(warnings) = self.completion.local.take_warnings() {
+            splice.output_at(at).put_slice(&warnings);
+        }
         if let Some(error) = self.commit.warnings.take_unconfirmed() {
             splice.output_at(at).put_slice(&error);
         }
@@ -428,6 +431,7 @@ impl ResponseForwarder<'_> {
             backend::DATA_ROW => {
                 self.commit.warnings.note_marker(body);
                 self.commit.confirmation.note_write();
+                self.completion.publication.note_write();
                 true
             }
             backend::BIND_COMPLETE | backend::ROW_DESCRIPTION => true,

@@ -12,7 +12,7 @@ use synapsedb_ops::layout::{self, Cluster};
 use super::Timeout;
 use crate::cli::backup::StoreArguments;
 use crate::cli::progress::Progress;
-use crate::cli::{DataDir, print_line, up};
+use crate::cli::{DataDir, print_line, status, up};
 
 /// The arguments of `node join`.
 #[derive(clap::Args)]
@@ -61,6 +61,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Some(token) => join.with_token(&layout::accept_token(&token, &data)?, start, progress),
         None => join.on_this_host(&arguments.data.cluster()?, arguments.source, progress),
     })?);
+    if let Ok(cluster) = arguments.data.cluster() {
+        status::warn_of_lossy_failover(&cluster);
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -295,4 +295,15 @@ async fn a_deferred_trigger_sees_the_statement_of_the_client() {
     let insert = "insert into audited values (1)";
     assert_eq!(wire.query(insert).await, ["C INSERT 0 1", "Z I"]);
     cluster.all_show("select query from audit", &[insert]).await;
+    let unknown = "do $$ begin execute lower('SELECT 1'); end $$";
+    assert_eq!(wire.query(unknown).await, ["C DO", "Z I"]);
+    let later = "insert into audited values (2)";
+    assert_eq!(wire.query(later).await, ["C INSERT 0 1", "Z I"]);
+    cluster.all_show("select query from audit order by 1", &[insert, later]).await;
+    // A commit scope that unknown code has set still applies.
+    let hidden = "do $$ begin execute reverse('ytirojam = epocs_timmoc.bdespanys tes'); end $$";
+    assert_eq!(wire.query(hidden).await, ["C DO", "Z I"]);
+    assert_eq!(wire.query("insert into audited values (3)").await, ["C INSERT 0 1", "Z I"]);
+    let query = "select count(*) from audit where query ~ 'values .3.'";
+    assert_eq!(wire.value(query).await, "0", "the commit was not intercepted");
 }

@@ -31,6 +31,15 @@ const SHARE_LOCK: i64 = 5;
 /// The weakest mode, which every read takes.
 const ACCESS_SHARE_LOCK: i64 = 1;
 
+/// The objects for which no event trigger fires.
+const GLOBAL_TYPES: [ObjectType; 5] = [
+    ObjectType::ObjectRole,
+    ObjectType::ObjectDatabase,
+    ObjectType::ObjectTablespace,
+    ObjectType::ObjectEventTrigger,
+    ObjectType::ObjectParameterAcl,
+];
+
 /// How `definitions.sql` starts the source of a routine in another language.
 const FOREIGN_SOURCE: &str = "execute unknown(";
 /// The words with which PL/Python, PL/Perl, PL/Tcl and PLV8 refer to variables that outlast a call.
@@ -101,12 +110,13 @@ impl Analysis {
                     .1
             };
             self.expects_set_clause |= matches!(name.as_str(), "update" | "alter");
-            let changes_role = match name.as_str() {
-                "create" | "alter" | "drop" => tokens.is(at + 1, &["role", "user", "group"]),
-                "grant" | "revoke" => !is_object_privilege(&tokens, at),
-                _ => false,
-            };
-            self.effects.insert_if(changes_role, E::ChangesRoles);
+            // A message such as "could not create user" is not a command.
+            if !tokens.is(at.saturating_sub(1), &["not", "cannot", "to"]) {
+                self.effects.insert_if(changes_globals(&tokens, at, &name), E::ChangesGlobals);
+                let creates_table =
+                    name == "create" && tokens.is(tokens.skip(at + 1, &["unlogged"]), &["table"]);
+                self.effects.insert_if(creates_table, E::CreatesTable);
+            }
             match name.as_str() {
                 "into" | "copy" => self.refer(Access::Insert, &target()),
                 "update" | "delete" | "truncate" => self.refer(Access::Write, &target()),
@@ -283,8 +293,7 @@ impl Analysis {
         if ddl.split(' ').any(|prefix| kind.starts_with(prefix)) {
             self.refer(Access::Write, EVENT_TRIGGERS);
         }
-        let renames_role = fields["rename_type"] == ObjectType::ObjectRole as i32;
-        self.effects.insert_if(kind.contains("Role") || renames_role, E::ChangesRoles);
+        self.definition(kind, fields);
         match kind {
             "SelectStmt" | "ExplainStmt" | "VariableShowStmt" | "ConstraintsSetStmt"
             | "FetchStmt" | "ClosePortalStmt" => {}
@@ -328,6 +337,7 @@ impl Analysis {
             "DeclareCursorStmt" => {
                 let holds = fields["options"].as_i64().is_none_or(|bits| bits & WITH_HOLD != 0);
                 self.effects.insert_if(holds, E::Holds);
+                self.effects.insert_if(holds, E::DefersCode);
             }
             "TransactionStmt" => self.effects.insert_if(self.depth > 0, E::Commits),
             "ListenStmt" | "PrepareStmt" => self.effects.insert(&[E::Holds]),
@@ -339,6 +349,28 @@ impl Analysis {
             "ExecuteStmt" => self.effects.insert_if(self.depth > 0, E::Unknown),
             "AlterTableStmt" => self.effects.insert(&[E::Writes, E::Draws]),
             _ => self.effects.insert(&[E::Writes]),
+        }
+    }
+
+    /// Records the objects that a command creates or alters.
+    fn definition(&mut self, kind: &str, fields: &Value) {
+        let is_global = |key: &&str| GLOBAL_TYPES.iter().any(|it| fields[*key] == *it as i32);
+        let changes_globals = ["Role", "Database", "TableSpace", "EventTrig", "Owned"]
+            .iter()
+            .any(|part| kind.contains(part))
+            || ["rename_type", "remove_type", "object_type", "objtype"].iter().any(is_global);
+        self.effects.insert_if(changes_globals, E::ChangesGlobals);
+        let table = match kind {
+            "CreateStmt" => &fields["relation"],
+            "CreateTableAsStmt" => &fields["into"]["rel"],
+            _ => &Value::Null,
+        };
+        let is_permanent = matches!(text(&table["relpersistence"]), "p" | "u")
+            && !is_temporary_schema(text(&table["schemaname"]));
+        self.effects.insert_if(is_permanent, E::CreatesTable);
+        if kind == "CreateTrigStmt" && fields["deferrable"] == true {
+            // No catalog contains the trigger yet.
+            self.effects.insert(&[E::DefersCode, E::SuppressesWarnings]);
         }
     }
 
@@ -451,10 +483,23 @@ impl Analysis {
     }
 }
 
-/// Whether the GRANT or REVOKE at a position names an object other than a database.
-fn is_object_privilege(tokens: &Tokens<'_>, at: usize) -> bool {
-    let mut statement = (at..tokens.len()).take_while(|at| !tokens.is(*at, &[";"]));
-    statement.any(|at| tokens.is(at, &["on"]) && !tokens.is(at + 1, &["database"]))
+/// Whether the word at a position in unknown code starts a command that may change a global object.
+fn changes_globals(tokens: &Tokens<'_>, at: usize, word: &str) -> bool {
+    let is_global = |at| {
+        tokens.is(at, &["role", "user", "group", "database", "tablespace", "parameter", "owned"])
+            || tokens.is(at, &["event"]) && tokens.is(at + 1, &["trigger"])
+            || tokens.name(at).is_some_and(|name| name == UNQUOTED)
+    };
+    match word {
+        "create" | "alter" | "drop" | "reassign" => is_global(at + 1),
+        "comment" => tokens.is(at + 1, &["on"]) && is_global(at + 2),
+        "grant" | "revoke" => {
+            let mut statement = (at..tokens.len()).take_while(|at| !tokens.is(*at, &[";"]));
+            let on = statement.find(|at| tokens.is(*at, &["on"]));
+            on.is_none_or(|on| tokens.is(on + 1, &["database", "tablespace", "parameter"]))
+        }
+        _ => false,
+    }
 }
 
 /// Whether a string starts like an SQL command. A single word is more likely a value, such as that of TG_OP.

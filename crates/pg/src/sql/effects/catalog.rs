@@ -340,8 +340,13 @@ fn generalized(effects: &Effects) -> Effects {
         Effect::RunsHiddenCommand,
         Effect::UsesVariables,
     ]);
-    // Nor must it make all their commits wait for the agent.
-    general.remove(&[Effect::SetsSequence, Effect::ChangesRoles]);
+    // Nor must it make all their commits wait for the agent, or raise a warning.
+    general.remove(&[
+        Effect::SetsSequence,
+        Effect::ChangesGlobals,
+        Effect::CreatesTable,
+        Effect::WritesLargeObject,
+    ]);
     for item in effects.items() {
         match item {
             Item::Sequence(_) | Item::TableLock(_) => general.insert(&[item.generalization()]),

@@ -17,4 +17,4 @@ mod tests;
 
 pub use catalog::{Analyzer, Catalog, DEFINITIONS_SQL, Definition, FINGERPRINT_SQL};
 pub use set::{Effect, Effects, Item};
-pub use statement::{is_transaction_setup, names, runs_code};
+pub use statement::{is_global_tag, is_transaction_setup, names, runs_code};

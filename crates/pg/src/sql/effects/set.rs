@@ -75,8 +75,14 @@ pub enum Effect {
     SetsAnySequence,
     /// Calls `setval` for any sequence, known or not.
     SetsSequence,
-    /// Creates, alters or drops a role, or changes a membership.
-    ChangesRoles,
+    /// Changes a role, a database, a tablespace or another object for which no event trigger fires.
+    ChangesGlobals,
+    /// Creates a table that is not temporary.
+    CreatesTable,
+    /// Creates, changes or removes a large object.
+    WritesLargeObject,
+    /// Creates a cursor or a trigger whose code can run during the commit.
+    DefersCode,
     /// Calls `currval` or `lastval`.
     ReadsSequence,
     /// Sends notifications, or lists or removes the session's channels.
@@ -143,6 +149,10 @@ impl Effects {
     pub fn of_function_call(oid: u32) -> Self {
         match oid {
             2880..=2883 | 2886..=2889 | 3089..=3096 => Self::of_built_in("pg_advisory_lock"),
+            715 | 764 | 767 | 955 | 957 | 964 | 1004 | 3172 | 3457 | 3460 => {
+                Self::of(&[Effect::WritesLargeObject])
+            }
+            1576 | 1765 => Self::of(&[Effect::SetsSequence]),
             1599 => Self::of_built_in("setseed"),
             2078 => Self::of_built_in("set_config"),
             ..16384 => Self::default(),
@@ -200,7 +210,10 @@ impl Effects {
             E::DrawsAny,
             E::SetsAnySequence,
             E::SetsSequence,
-            E::ChangesRoles,
+            E::ChangesGlobals,
+            E::CreatesTable,
+            E::WritesLargeObject,
+            E::DefersCode,
             E::ReadsSequence,
             E::UsesChannels,
             E::ReadsQuery,
@@ -280,9 +293,11 @@ impl Effects {
             "currval" | "lastval" => &[E::ReadsSequence],
             "pg_notify" | "pg_listening_channels" => &[E::UsesChannels],
             "current_query" => &[E::ReadsQuery],
+            "lo_creat" | "lo_create" | "lo_from_bytea" | "lo_import" | "lo_put" | "lo_truncate"
+            | "lo_truncate64" | "lo_unlink" | "lowrite" => &[E::NodeLocal, E::WritesLargeObject],
             _ if starts(&["pgv_"]) => &[E::Unknown, E::UsesVariables],
             _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown, E::LocksAny],
-            _ if starts(&["pg_advisory_unlock", "lo_", "loread", "lowrite"]) => &[E::NodeLocal],
+            _ if starts(&["pg_advisory_unlock", "lo_", "loread"]) => &[E::NodeLocal],
             _ if starts(&["pg_advisory_", "pg_try_advisory_"]) => &[E::AdvisoryLock, E::NodeLocal],
             _ => &[],
         });

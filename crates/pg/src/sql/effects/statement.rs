@@ -54,6 +54,14 @@ impl Catalog {
             for (access, name) in mentioned.uses.iter().filter(|it| it.0 != Access::Read) {
                 self.add_known(*access, name, &mut effects);
             }
+            if mentioned.effects.has(&[E::SetsSequence]) {
+                effects.insert(&[E::SetsSequence]);
+            }
+            if effects.has(&[E::RunsHiddenCommand]) {
+                for effect in [E::ChangesGlobals, E::CreatesTable] {
+                    effects.insert_if(mentioned.effects.has(&[effect]), effect);
+                }
+            }
             if mentioned.mentions_command && effects.has(&[E::RunsHiddenCommand]) {
                 // The statement supplies the command, which may in turn hide its state.
                 let settings = mentioned.effects.items().iter().cloned();
@@ -86,6 +94,15 @@ impl Catalog {
             settings.for_each(|item| effects.insert_item(item.clone()));
             effects.insert_if(named.has(&[E::Sets, E::Holds, E::Unknown]), E::Sets);
             effects.insert(&[E::Draws]);
+        }
+        let mentions = |word: &str| contains(statement, word.as_bytes());
+        effects.insert_if(has_verb(statement, &["declare"]) && mentions("hold"), E::DefersCode);
+        // No catalog contains a new deferred trigger, or the new code of an existing one.
+        if has_verb(statement, &["create"])
+            && (mentions("defer") && mentions("trigger")
+                || self.deferred().is_some() && mentions("client_min_messages"))
+        {
+            effects.insert(&[E::DefersCode, E::SuppressesWarnings]);
         }
         if has_verb(statement, &["execute"]) {
             effects.insert(&[E::DrawsAny]);
@@ -238,6 +255,13 @@ impl Catalog {
 pub fn names(text: &[u8]) -> Vec<String> {
     let tokens = Tokens::of(text);
     (0..tokens.len()).filter_map(|at| tokens.name(at)).collect()
+}
+
+/// Whether a command tag shows a change of an object for which no event trigger fires. The tags of privileges and
+/// comments do not show their objects.
+pub fn is_global_tag(tag: &[u8]) -> bool {
+    let objects = [" ROLE", "ALTER DATABASE", " TABLESPACE", " EVENT TRIGGER", " OWNED"];
+    objects.iter().any(|object| tag.ends_with(object.as_bytes()))
 }
 
 /// Whether a statement only starts or configures a transaction, so that it has the same effect on every server.

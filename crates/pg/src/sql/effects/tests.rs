@@ -94,7 +94,7 @@ fn routines_have_the_effects_of_their_statements() {
         ),
         ("create temp table a () on commit drop", &[E::Writes, E::CreatesTemporary]),
         ("select 1 into temp a", &[E::Writes, E::Holds, E::CreatesTemporary]),
-        ("declare c cursor with hold for select 1", &[E::Holds]),
+        ("declare c cursor with hold for select 1", &[E::Holds, E::DefersCode]),
         (
             "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
             &[E::Unknown, E::LocksAny, E::NodeLocal],
@@ -130,12 +130,18 @@ fn routines_that_change_roles_or_set_sequences_are_recognized() {
         ("begin alter role a rename to b; end", (true, false)),
         ("begin execute format('revoke %I from %I', a, b); end", (true, false)),
         ("begin q := 'alter user ' || a || b; execute q; end", (true, false)),
+        ("begin execute format('alter database %I set a.b = 1', a); end", (true, false)),
+        ("begin reassign owned by a to b; end", (true, false)),
+        ("begin grant set on parameter work_mem to a; end", (true, false)),
+        ("begin drop event trigger a; end", (true, false)),
+        ("begin execute 'create ' || kind || ' a'; end", (true, false)),
+        ("begin execute q; return 'could not create user'; end", (false, false)),
         ("begin execute format('select setval(%L, %s)', a, b); end", (false, true)),
         ("begin q := 'grant select on ' || a || ' to b'; execute q; end", (false, false)),
         ("begin set role a; grant select on t to a; perform nextval('s'); end", (false, false)),
     ] {
         let effects = Analysis::of_routine(body).effects;
-        let found = (effects.has(&[E::ChangesRoles]), effects.has(&[E::SetsSequence]));
+        let found = (effects.has(&[E::ChangesGlobals]), effects.has(&[E::SetsSequence]));
         assert_eq!(found, expected, "{body}");
     }
 }
@@ -298,9 +304,14 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
         ] {
             lexical.insert_if(traits.has(flag), effect);
         }
-        // The router recognizes these statements by their command tags.
+        // The router recognizes these statements by their command tags or their words.
         let statements = crate::sql::split_accepted(&text).unwrap_or_default();
-        lexical.insert_if(statements.iter().any(|it| it.tag.ends_with(" ROLE")), E::ChangesRoles);
+        for tag in statements.iter().map(|it| it.tag) {
+            let is_global = super::is_global_tag(tag.as_bytes())
+                || matches!(tag, "GRANT" | "REVOKE" | "COMMENT");
+            lexical.insert_if(is_global, E::ChangesGlobals);
+            lexical.insert_if(tag.starts_with("CREATE ") || tag == "EXPLAIN", E::CreatesTable);
+        }
         for name in set_targets::of(text.as_bytes()).into_iter().filter_map(|it| it.custom_name()) {
             lexical.insert_item(Item::LocalSetting(name.as_str().into()));
             lexical.insert_item(Item::Setting(name.into()));

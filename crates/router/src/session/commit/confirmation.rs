@@ -30,6 +30,8 @@ pub(crate) struct Confirmation {
     pub(crate) is_due: bool,
     /// The current transaction has run code that can suppress warnings.
     has_hidden_setter: bool,
+    /// It has created a cursor or a trigger that can run such code during the commit.
+    has_deferred_code: bool,
     /// A confirmation becomes due if the marker of the request in progress finds that the transaction has written.
     awaits_marker: bool,
 }
@@ -38,6 +40,7 @@ impl Confirmation {
     pub(super) fn note_effects(&mut self, effects: &Effects) {
         self.effects.add(&effects.without_items());
         self.has_hidden_setter |= effects.has(HIDDEN_SETTERS);
+        self.has_deferred_code |= effects.has(&[Effect::DefersCode]);
     }
 
     pub(crate) fn may_be_due(&self) -> bool {
@@ -48,6 +51,7 @@ impl Confirmation {
     pub(crate) fn responded(&mut self, status: u8) {
         (self.is_due, self.awaits_marker) = (false, false);
         self.has_hidden_setter &= status != b'I';
+        self.has_deferred_code &= status != b'I';
     }
 
     pub(super) fn may_lack_warnings(&self, server: &Connection) -> bool {
@@ -63,9 +67,10 @@ impl Confirmation {
             && context.worker.markers.may_mark(&context.account.database);
     }
 
-    /// A marker precedes the commit of the current request. Deferred triggers run after it.
+    /// A marker precedes the commit of the current request. Deferred triggers and held cursors run after it.
     pub(super) fn note_marked(&mut self, session: &SessionEffects) {
-        self.awaits_marker |= self.has_hidden_setter && session.are_deferred(HIDDEN_SETTERS);
+        self.awaits_marker |= self.has_hidden_setter
+            && (self.has_deferred_code || session.are_deferred(HIDDEN_SETTERS));
     }
 
     /// A marker has returned its row.

@@ -21,7 +21,6 @@ use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
 use crate::servers::pending_responses::StatementId;
 use crate::session::context::SessionContext;
-use crate::session::effects::SCOPE;
 use crate::session::sql_text::without_comments;
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::Forwarder;
@@ -213,13 +212,12 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Whether a deferred trigger would see the end of a wrapper in `current_query()`, and no scope guard is needed.
-    fn reads_query_at_commit(&self) -> bool {
+    /// Whether a deferred trigger would see the end of a wrapper in `current_query()`. Such a Query is not wrapped,
+    /// so an inspection replaces its scope guard.
+    pub(super) fn reads_query_at_commit(&self) -> bool {
         let effects = &self.settings.effects;
         effects.current().effects.has(&[Effect::ReadsQuery])
             && effects.are_deferred(&[Effect::ReadsQuery])
-            && !self.commit.may_hide_scope
-            && !effects.exist(SCOPE)
     }
 
     /// Sends what precedes a Query or FunctionCall, which `controls` transactions or not.

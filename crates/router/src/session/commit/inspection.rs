@@ -1,5 +1,5 @@
 //! Determines the commit scope before a request that can commit where no scope guard fits: a procedure or DO block that
-//! may end transactions, a query string that contains a COMMIT, or a Query in an open batch.
+//! may end transactions, a query string that contains a COMMIT, or a Query that is in an open batch or not wrapped.
 //!
 //! The inspection reads the current scope from the request's own server connection. If that is global, or the request
 //! may set it, the transaction's commits are intercepted (see `interception`).
@@ -28,7 +28,8 @@ impl Forwarder<'_, '_> {
     ) -> Option<Step> {
         let in_batch = self.client.inbox.is_batch_open();
         let is_unguarded = in_batch || text.is_none();
-        let is_candidate = (is_unguarded || seen.has(Flags::UTILITY))
+        let is_unwrapped = self.reads_query_at_commit();
+        let is_candidate = (is_unguarded || is_unwrapped || seen.has(Flags::UTILITY))
             && (self.commit.marking.wrote || text.is_none() || self.may_write(seen))
             && self.commit.guards_scope(self.context, self.settings, self.server)
             && self.commit.is_scope_uncertain(self.context, self.settings);
@@ -36,7 +37,8 @@ impl Forwarder<'_, '_> {
             return None;
         }
         let shape = Shape::of(text.unwrap_or_else(|| self.received(self.at, length)));
-        if !is_unguarded && !matches!(shape.commits, Commits::Internally | Commits::Explicitly) {
+        let commits_inside = matches!(shape.commits, Commits::Internally | Commits::Explicitly);
+        if !is_unguarded && !is_unwrapped && !commits_inside {
             return None;
         }
         let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };

@@ -9,6 +9,7 @@ mod maintenance;
 mod publication;
 pub(super) mod ready;
 
+use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::input_buffer::InputBuffer;
@@ -57,7 +58,7 @@ impl Completion {
     ) {
         let traits = settings.effects.current().traits;
         if traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) {
-            self.publication.note_databases(context, text);
+            self.publication.note_objects(context, text);
         }
         if self.publication.note_statement(settings, text) {
             // The changes are cleared only when no request is in progress.
@@ -66,6 +67,32 @@ impl Completion {
         if traits.has(Flags::CREATES) && self.databases.is_local(context) {
             self.local.note_creation(text);
         }
+        self.local.note_code(context, &self.databases, settings.effects.current());
+    }
+
+    /// Records a FunctionCall.
+    pub(super) fn note_function_call(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        pacing: &mut Pacing,
+    ) {
+        if settings.effects.current().effects.has(&[Effect::Unknown]) {
+            self.publication.note_unexamined(settings);
+        }
+        self.note_statement(context, settings, pacing, b"");
+        self.publication.note_completion(b"");
+    }
+
+    /// Records a statement that is too long to be examined.
+    pub(super) fn note_unexamined(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+        pacing: &mut Pacing,
+    ) {
+        self.publication.note_unexamined(settings);
+        self.note_statement(context, settings, pacing, b"");
     }
 
     /// No request is in progress, and no transaction is open.

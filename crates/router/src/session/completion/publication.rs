@@ -1,7 +1,7 @@
-//! Makes a committed change of a role, or a `setval()`, as durable as rows before the client receives ReadyForQuery.
+//! Makes a committed change of a global object, such as a role, or a `setval()` as durable as rows.
 //!
-//! Logical decoding omits both, so the quorum of their own commit does not cover them. The agent of the node is asked
-//! to publish them and to wait for a quorum. If that fails, the client receives a warning.
+//! Logical decoding omits both, so the quorum of their own commit does not cover them. Before ReadyForQuery, the agent
+//! of the node is asked to publish them and to wait for a quorum. If that fails, the client receives a warning.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::LocalBoxFuture;
 use synapsedb_cluster::replication_service::PolledChanges;
 use synapsedb_core::ids::NodeId;
-use synapsedb_pg::sql::effects::{Effect, Item};
+use synapsedb_pg::sql::effects::{Effect, Item, is_global_tag};
 use synapsedb_pg::sql::traits::{Flags, contains};
 
 use crate::config::Endpoint;
@@ -20,8 +20,27 @@ use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
 
-/// What the source of a routine contains if it may change a role or set a sequence.
-const CHANGES: [&str; 5] = ["setval", "role ", "user ", "grant ", "revoke "];
+/// What the source of a routine contains if it may change a global object or set a sequence.
+const CHANGES: [&str; 9] =
+    ["setval", "role ", "user ", "grant ", "revoke ", "database ", "space ", "owned ", "event "];
+const GLOBAL_CHANGE: &str = "the change of a role or another global object";
+/// How many words after DATABASE are taken for names.
+const NAMES_MAX: usize = 256;
+const SETVAL: &[u8] = b"setval";
+/// The commands other than SELECT that make such changes only by calling functions.
+const PLAIN_TAGS: [&str; 11] = [
+    "INSERT",
+    "UPDATE",
+    "DELETE",
+    "MERGE",
+    "COPY",
+    "BEGIN",
+    "COMMIT",
+    "ROLLBACK",
+    "SAVEPOINT",
+    "RELEASE",
+    "SET",
+];
 
 /// The changes of a session's current transaction, and their publication.
 #[derive(Default)]
@@ -36,6 +55,20 @@ struct Pending {
     changes: PolledChanges,
     /// The additional databases whose privileges or role settings a statement may have changed.
     databases: BTreeSet<String>,
+    /// Those of ALTER DATABASE, which also has forms that leave nothing to publish.
+    altered_databases: BTreeSet<String>,
+    /// Any additional database may have been changed.
+    any_database: bool,
+    /// A command that the router cannot see may have changed anything, if the transaction has written.
+    has_hidden_command: bool,
+    /// A marker has found that the transaction has written.
+    has_written: bool,
+    /// The router has not examined the text of a statement.
+    has_unexamined: bool,
+    /// Stored code can run a hidden command. A bulk load is not assumed to call it.
+    may_call_hidden: bool,
+    /// The last bytes that were searched.
+    searched: Vec<u8>,
     /// A statement has completed since the last publication.
     has_completed: bool,
     /// That statement was a COMMIT, which another transaction may follow in the same request.
@@ -59,11 +92,14 @@ impl Publication {
             && CHANGES.iter().any(|words| contains(text, words.as_bytes()));
         let calls_new_code =
             self.defines_change && current.is_stale && current.traits.has(Flags::CALLS);
-        if calls_new_code || current.effects.has(&[Effect::ChangesRoles]) {
-            self.changes().globals = true;
+        if calls_new_code || current.effects.has(&[Effect::ChangesGlobals]) {
+            self.pending().note_any_global();
+        }
+        if current.effects.has(&[Effect::RunsHiddenCommand]) {
+            self.pending().has_hidden_command = true;
         }
         if calls_new_code || current.effects.has(&[Effect::SetsSequence]) {
-            let changes = self.changes();
+            let changes = &mut self.pending().changes;
             for item in current.effects.items() {
                 if let Item::Sequence(oid) = item {
                     changes.sequences.insert(*oid);
@@ -76,44 +112,97 @@ impl Publication {
         self.pending.is_some()
     }
 
-    /// Records the databases of `GRANT` or `REVOKE … ON DATABASE` and `ALTER ROLE … IN DATABASE`.
-    pub(super) fn note_databases(&mut self, context: &SessionContext, text: &[u8]) {
-        let is = |word: &[u8], wanted: &str| word.eq_ignore_ascii_case(wanted.as_bytes());
+    /// Records a statement without a known text, which may call any stored code.
+    pub(super) fn note_unexamined(&mut self, settings: &ClientSettings) {
+        let (pending, exists) = (self.pending(), |effect| settings.effects.exist(&[effect]));
+        pending.has_unexamined = true;
+        pending.may_call_hidden = exists(Effect::RunsHiddenCommand);
+        pending.changes.any_sequence |= exists(Effect::SetsSequence);
+        if exists(Effect::ChangesGlobals) {
+            pending.note_any_global();
+        }
+    }
+
+    /// Records a Bind. Unknown code may run its values as part of a command.
+    pub(crate) fn note_arguments(&mut self, settings: &ClientSettings, bind: &[u8]) {
+        if settings.effects.current().effects.has(&[Effect::Unknown]) {
+            self.search(bind);
+        }
+    }
+
+    /// Searches the next part of a statement that is too long to be examined.
+    pub(crate) fn search(&mut self, part: &[u8]) {
+        let mut is_found = contains(part, SETVAL);
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.has_unexamined) {
+            let searched = &mut pending.searched;
+            searched.extend(part.iter().take(SETVAL.len()));
+            is_found |= contains(searched, SETVAL);
+            if part.len() > SETVAL.len() {
+                searched.extend(&part[part.len() - SETVAL.len()..]);
+            }
+            searched.drain(..searched.len().saturating_sub(SETVAL.len()));
+        }
+        if is_found {
+            self.pending().changes.any_sequence = true;
+        }
+    }
+
+    /// Records the objects of a utility statement that its command tag does not show.
+    pub(super) fn note_objects(&mut self, context: &SessionContext, text: &[u8]) {
+        let is = |word: &[u8], any: &[&str]| {
+            any.iter().any(|wanted| word.eq_ignore_ascii_case(wanted.as_bytes()))
+        };
         let words = text.split(|byte| byte.is_ascii_whitespace() || b"\",;".contains(byte));
         let words = words.filter(|word| !word.is_empty());
-        let words = words
-            .skip_while(|word| !["grant", "revoke", "alter"].iter().any(|verb| is(word, verb)));
-        let (mut previous, mut is_named) = (&b""[..], false);
-        for word in words {
-            if is_named {
-                let state = context.cluster().state.borrow();
-                let named = state.databases.existing.values().filter(|one| is(word, &one.name));
-                self.pending
-                    .get_or_insert_default()
-                    .databases
-                    .extend(named.map(|one| one.name.clone()));
-                self.changes().globals = true;
+        let mut words =
+            words.skip_while(|word| !is(word, &["grant", "revoke", "alter", "comment"]));
+        let mut previous = &b""[..];
+        while let Some(word) = words.next() {
+            if is(word, &["database"]) && is(previous, &["on", "in", "alter"]) {
+                let is_name = |word: &&[u8]| !is(word, &["to", "from", "set", "reset", "is"]);
+                let names = words.clone().take_while(is_name).take(NAMES_MAX);
+                self.pending().note_databases(context, names, is(previous, &["alter"]));
+            } else if is(previous, &["on"])
+                && is(word, &["tablespace", "parameter", "role", "event"])
+            {
+                self.pending().changes.globals = true;
             }
-            is_named |= is(word, "database") && (is(previous, "on") || is(previous, "in"));
             previous = word;
         }
     }
 
-    /// Takes the body of a CommandComplete or PortalSuspended.
+    /// A marker has returned its row.
+    pub(crate) fn note_write(&mut self) {
+        if let Some(pending) = &mut self.pending {
+            pending.has_written = true;
+        }
+    }
+
+    /// Takes the body of a CommandComplete, or nothing for a response without a tag.
     pub(crate) fn note_completion(&mut self, body: &[u8]) {
-        if body.ends_with(b" ROLE\0") {
-            self.changes().globals = true;
+        if is_global_tag(body.strip_suffix(b"\0").unwrap_or(body)) {
+            self.pending().changes.globals = true;
+            if body.ends_with(b" OWNED\0") {
+                self.pending().note_any_global();
+            }
         }
         if let Some(pending) = &mut self.pending {
             pending.has_completed = true;
+            pending.has_hidden_command |= match body.is_empty() || body.starts_with(b"SELECT") {
+                true => pending.may_call_hidden,
+                false => {
+                    pending.has_unexamined
+                        && !PLAIN_TAGS.iter().any(|tag| body.starts_with(tag.as_bytes()))
+                }
+            };
             pending.has_committed |= body == b"COMMIT\0";
             pending.is_rolled_back = body == b"ROLLBACK\0" && !pending.has_committed;
             pending.is_prepared |= body == b"PREPARE TRANSACTION\0";
         }
     }
 
-    fn changes(&mut self) -> &mut PolledChanges {
-        &mut self.pending.get_or_insert_default().changes
+    fn pending(&mut self) -> &mut Pending {
+        self.pending.get_or_insert_default()
     }
 
     /// Takes the status of a ReadyForQuery. Returns whether it must be processed again after [`Self::poll`].
@@ -124,6 +213,12 @@ impl Publication {
         status: u8,
     ) -> bool {
         let Some(pending) = &mut self.pending else { return false };
+        // Without a marker, nothing shows whether the transaction has written.
+        if pending.has_hidden_command
+            && (pending.has_written || server.is_bracketed || !context.marks_endpoint())
+        {
+            pending.note_any_change();
+        }
         pending.changes.globals &= !(pending.is_rolled_back && status == b'I');
         let has_ended = status == b'I' || pending.has_committed;
         if !pending.has_completed || !has_ended || pending.changes.is_empty() {
@@ -145,9 +240,11 @@ impl Publication {
 
     /// Publishes the changes of a transaction that the router has ended itself, before it generates the response.
     pub(crate) async fn complete(&mut self, context: &SessionContext, server: &Connection) {
-        if let Some(call) =
-            self.pending.take().and_then(|mut pending| pending.publish(context, server))
-        {
+        let Some(mut pending) = self.pending.take() else { return };
+        if pending.has_hidden_command {
+            pending.note_any_change();
+        }
+        if let Some(call) = pending.publish(context, server) {
             self.pending.get_or_insert_default().warnings = Some(call.await);
         }
     }
@@ -164,29 +261,71 @@ impl Publication {
 }
 
 impl Pending {
+    fn note_any_global(&mut self) {
+        (self.changes.globals, self.changes.owners, self.any_database) = (true, true, true);
+    }
+
+    fn note_any_change(&mut self) {
+        self.note_any_global();
+        self.changes.any_sequence = true;
+    }
+
+    /// Records the words that follow DATABASE.
+    fn note_databases<'t>(
+        &mut self,
+        context: &SessionContext,
+        words: impl Iterator<Item = &'t [u8]>,
+        is_altered: bool,
+    ) {
+        let (state, mut is_known) = (context.cluster().state.borrow(), false);
+        let databases = if is_altered { &mut self.altered_databases } else { &mut self.databases };
+        for word in words.map(String::from_utf8_lossy) {
+            let names = state.databases.existing.values().map(|one| &one.name);
+            for name in names.filter(|name| name.eq_ignore_ascii_case(&word)) {
+                databases.insert(name.clone());
+                is_known = true;
+            }
+            is_known |= context.cluster().is_main(&word);
+        }
+        self.any_database |= !is_known;
+        self.changes.globals = true;
+    }
+
     fn publish(
         &mut self,
         context: &SessionContext,
         server: &Connection,
     ) -> Option<LocalBoxFuture<'static, Vec<u8>>> {
-        if !expects_quorum(context, server) {
+        if self.changes.is_empty() || !expects_quorum(context, server) {
             return None;
         }
         let (cluster, database) = (Arc::clone(context.cluster()), context.account.database.clone());
         let (node, changes) = (server.node(), self.changes.clone());
-        let (others, is_prepared) = (self.databases.clone(), std::mem::take(&mut self.is_prepared));
+        let (mut others, is_prepared) =
+            (self.databases.clone(), std::mem::take(&mut self.is_prepared));
+        let (altered, any_database) = (self.altered_databases.clone(), self.any_database);
         Some(Box::pin(async move {
             let mut warnings = Vec::new();
             if is_prepared && changes.globals {
                 let detail = "The change is replicated only after COMMIT PREPARED has returned.";
-                warn(&mut warnings, "the change of a role", detail);
+                warn(&mut warnings, GLOBAL_CHANGE, detail);
             }
             let subject = match (changes.globals, changes.has_sequences()) {
-                (true, true) => "the change of a role or a sequence",
-                (true, false) => "the change of a role",
+                (true, true) => "the change of a role, another global object or a sequence",
+                (true, false) => GLOBAL_CHANGE,
                 (false, _) => "the new value of a sequence",
             };
-            if let Err(error) = publish_in(&cluster, &database, &others, node, changes).await {
+            let published = async {
+                if let Some(databases) = &cluster.databases
+                    && changes.globals
+                    && (any_database || !altered.is_empty())
+                {
+                    let found = databases.altered(node).await?.into_iter();
+                    others.extend(found.filter(|name| any_database || altered.contains(name)));
+                }
+                publish_in(&cluster, &database, &others, node, changes).await
+            };
+            if let Err(error) = published.await {
                 let detail =
                     format!("Could not confirm its replication from node {node}: {error:#}.");
                 warn(&mut warnings, subject, &detail);
@@ -226,7 +365,7 @@ async fn publish_in(
     if let Some(own) = cluster.additional(database) {
         own.publish(node, changes).await?;
     }
-    for name in others.iter().filter(|name| *name != database) {
+    for name in others.iter().filter(|name| globals.globals && *name != database) {
         if let Some(other) = cluster.additional(name) {
             other.publish(node, globals.clone()).await?;
         }

@@ -97,6 +97,7 @@ impl<'a> Forwarder<'a, '_> {
                 if self.settings.custom.is_in_unexamined() {
                     let is_last = !self.client.inbox.is_passing();
                     self.settings.custom.search_unexamined(&data[self.at..][..passed], is_last);
+                    self.completion.publication.search(&data[self.at..][..passed]);
                 }
                 self.at += passed;
                 continue;
@@ -254,6 +255,7 @@ impl<'a> Forwarder<'a, '_> {
         self.fence();
         self.server.expected.query();
         self.note_effects(b"");
+        self.completion.note_function_call(self.context, self.settings, &mut self.client.pacing);
         self.server.usage.note(Leftover::Resettable);
         self.settings.add_traits(ANYTHING);
         self.pass(length)
@@ -296,6 +298,8 @@ impl<'a> Forwarder<'a, '_> {
     fn search_unexamined(&mut self, length: usize) {
         let head = self.received(self.at, length);
         self.settings.custom.search_unexamined(head, head.len() == length);
+        self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
+        self.completion.publication.search(head);
     }
 
     fn query(&mut self, length: usize) -> Step {
