@@ -213,10 +213,11 @@ impl Forwarder<'_, '_> {
     }
 
     /// Whether a deferred trigger would see the end of a wrapper in `current_query()`. Such a Query is not wrapped,
-    /// so an inspection replaces its scope guard.
+    /// so an inspection replaces its scope guard. Unknown code needs the guard, because it can set the scope later.
     pub(super) fn reads_query_at_commit(&self) -> bool {
         let effects = &self.settings.effects;
         effects.current().effects.has(&[Effect::ReadsQuery])
+            && !effects.current().effects.has(&[Effect::Unknown])
             && effects.are_deferred(&[Effect::ReadsQuery])
     }
 
