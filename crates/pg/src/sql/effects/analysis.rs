@@ -488,7 +488,6 @@ fn changes_globals(tokens: &Tokens<'_>, at: usize, word: &str) -> bool {
     let is_global = |at| {
         tokens.is(at, &["role", "user", "group", "database", "tablespace", "parameter", "owned"])
             || tokens.is(at, &["event"]) && tokens.is(at + 1, &["trigger"])
-            || tokens.name(at).is_some_and(|name| name == UNQUOTED)
     };
     match word {
         "create" | "alter" | "drop" | "reassign" => is_global(at + 1),

@@ -134,7 +134,7 @@ fn routines_that_change_roles_or_set_sequences_are_recognized() {
         ("begin reassign owned by a to b; end", (true, false)),
         ("begin grant set on parameter work_mem to a; end", (true, false)),
         ("begin drop event trigger a; end", (true, false)),
-        ("begin execute 'create ' || kind || ' a'; end", (true, false)),
+        ("begin execute 'create ' || persistence || ' table a ()'; end", (false, false)),
         ("begin execute q; return 'could not create user'; end", (false, false)),
         ("begin execute format('select setval(%L, %s)', a, b); end", (false, true)),
         ("begin q := 'grant select on ' || a || ' to b'; execute q; end", (false, false)),

@@ -9,7 +9,6 @@ mod maintenance;
 mod publication;
 pub(super) mod ready;
 
-use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::client::input_buffer::InputBuffer;
@@ -77,9 +76,6 @@ impl Completion {
         settings: &ClientSettings,
         pacing: &mut Pacing,
     ) {
-        if settings.effects.current().effects.has(&[Effect::Unknown]) {
-            self.publication.note_unexamined(settings);
-        }
         self.note_statement(context, settings, pacing, b"");
         self.publication.note_completion(b"");
     }
@@ -91,7 +87,7 @@ impl Completion {
         settings: &ClientSettings,
         pacing: &mut Pacing,
     ) {
-        self.publication.note_unexamined(settings);
+        self.publication.note_unexamined();
         self.note_statement(context, settings, pacing, b"");
     }
 

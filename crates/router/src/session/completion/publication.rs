@@ -27,8 +27,9 @@ const GLOBAL_CHANGE: &str = "the change of a role or another global object";
 /// How many words after DATABASE are taken for names.
 const NAMES_MAX: usize = 256;
 const SETVAL: &[u8] = b"setval";
-/// The commands other than SELECT that make such changes only by calling functions.
-const PLAIN_TAGS: [&str; 11] = [
+/// The commands that make such changes only by calling functions.
+const PLAIN_TAGS: [&str; 12] = [
+    "SELECT",
     "INSERT",
     "UPDATE",
     "DELETE",
@@ -59,14 +60,12 @@ struct Pending {
     altered_databases: BTreeSet<String>,
     /// Any additional database may have been changed.
     any_database: bool,
-    /// A command that the router cannot see may have changed anything, if the transaction has written.
+    /// A command that the router has not examined may have changed anything, if the transaction has written.
     has_hidden_command: bool,
     /// A marker has found that the transaction has written.
     has_written: bool,
     /// The router has not examined the text of a statement.
     has_unexamined: bool,
-    /// Stored code can run a hidden command. A bulk load is not assumed to call it.
-    may_call_hidden: bool,
     /// The last bytes that were searched.
     searched: Vec<u8>,
     /// A statement has completed since the last publication.
@@ -95,9 +94,6 @@ impl Publication {
         if calls_new_code || current.effects.has(&[Effect::ChangesGlobals]) {
             self.pending().note_any_global();
         }
-        if current.effects.has(&[Effect::RunsHiddenCommand]) {
-            self.pending().has_hidden_command = true;
-        }
         if calls_new_code || current.effects.has(&[Effect::SetsSequence]) {
             let changes = &mut self.pending().changes;
             for item in current.effects.items() {
@@ -112,15 +108,9 @@ impl Publication {
         self.pending.is_some()
     }
 
-    /// Records a statement without a known text, which may call any stored code.
-    pub(super) fn note_unexamined(&mut self, settings: &ClientSettings) {
-        let (pending, exists) = (self.pending(), |effect| settings.effects.exist(&[effect]));
-        pending.has_unexamined = true;
-        pending.may_call_hidden = exists(Effect::RunsHiddenCommand);
-        pending.changes.any_sequence |= exists(Effect::SetsSequence);
-        if exists(Effect::ChangesGlobals) {
-            pending.note_any_global();
-        }
+    /// Records a statement that is too long to be examined.
+    pub(super) fn note_unexamined(&mut self) {
+        self.pending().has_unexamined = true;
     }
 
     /// Records a Bind. Unknown code may run its values as part of a command.
@@ -188,13 +178,9 @@ impl Publication {
         }
         if let Some(pending) = &mut self.pending {
             pending.has_completed = true;
-            pending.has_hidden_command |= match body.is_empty() || body.starts_with(b"SELECT") {
-                true => pending.may_call_hidden,
-                false => {
-                    pending.has_unexamined
-                        && !PLAIN_TAGS.iter().any(|tag| body.starts_with(tag.as_bytes()))
-                }
-            };
+            pending.has_hidden_command |= pending.has_unexamined
+                && !body.is_empty()
+                && !PLAIN_TAGS.iter().any(|tag| body.starts_with(tag.as_bytes()));
             pending.has_committed |= body == b"COMMIT\0";
             pending.is_rolled_back = body == b"ROLLBACK\0" && !pending.has_committed;
             pending.is_prepared |= body == b"PREPARE TRANSACTION\0";
@@ -316,14 +302,18 @@ impl Pending {
                 (false, _) => "the new value of a sequence",
             };
             let published = async {
+                let mut surveyed = Ok(());
                 if let Some(databases) = &cluster.databases
                     && changes.globals
                     && (any_database || !altered.is_empty())
                 {
-                    let found = databases.altered(node).await?.into_iter();
-                    others.extend(found.filter(|name| any_database || altered.contains(name)));
+                    let is_wanted = |name: &String| any_database || altered.contains(name);
+                    let found = databases.altered(node).await;
+                    surveyed =
+                        found.map(|found| others.extend(found.into_iter().filter(is_wanted)));
                 }
-                publish_in(&cluster, &database, &others, node, changes).await
+                // An agent of an earlier release cannot list the databases, but it can confirm the other changes.
+                publish_in(&cluster, &database, &others, node, changes).await.and(surveyed)
             };
             if let Err(error) = published.await {
                 let detail =
