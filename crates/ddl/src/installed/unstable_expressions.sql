@@ -82,9 +82,9 @@ $warn$;
 create or replace function synapsedb.warn_of_unverified_functions(logged oid) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as $warn$
 declare
-    -- The immutable functions of these extensions read no tables, files or settings.
+    -- The immutable functions of these extensions read no tables, files or settings, except for st_transform().
     trusted constant name[] :=
-        '{citext, cube, earthdistance, fuzzystrmatch, hstore, intarray, isn, ltree, pg_trgm, pgcrypto, seg, uuid-ossp, vector}';
+        '{citext, cube, earthdistance, fuzzystrmatch, hstore, intarray, isn, ltree, pg_trgm, pgcrypto, postgis, seg, uuid-ossp, vector}';
     e record;
     unverified regprocedure;
 begin
@@ -98,7 +98,8 @@ begin
     loop
         unverified := (select function from synapsedb.tree_calls(e.expression) where function >= 16384 and not exists (
             select from pg_depend join pg_extension x on x.oid = refobjid
-            where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'e') and extname = any (trusted)) limit 1);
+            where (classid, objid, deptype) = ('pg_proc'::regclass, function, 'e') and extname = any (trusted)
+                and function::regproc::text !~ 'st_transform') limit 1);
         continue when unverified is null or synapsedb.instability(e.expression) is not null;
         raise warning '% calls %, which every node evaluates separately', concat(
                 case e.kind when 'generated' then 'generated ' end,

@@ -283,6 +283,8 @@ set search_path = pg_catalog, pg_temp as $check$
     select synapsedb.refuse_rebuild(indexrelid) from synapsedb.placement join pg_class t on t.oid = relation
     join pg_namespace n on n.oid = t.relnamespace join pg_index on indrelid = relation join pg_class i on i.oid = indexrelid
     where not indisvalid and not exists (select from pg_stat_progress_create_index where (datname, relid) = (current_database(), indrelid))
+        -- A concurrent rebuild skips what an interrupted one has left.
+        and not (words @> '{reindex, concurrently}' and i.relname ~ '_cc(new|old)[0-9]*$' and i.relname <> all (words))
         and (words && array[t.relname, i.relname] or case when words[1] = 'reindex' then 'database' = any (words) or words @> array['schema', nspname]
             else not exists (select from pg_class where relname = any (words[2:]) and relkind in ('r', 'p', 'm')) end)
 $check$;

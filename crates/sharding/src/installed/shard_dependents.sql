@@ -50,12 +50,13 @@ create or replace function synapsedb.may_export(code text) returns boolean langu
 set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $export$
 declare
     verb constant text := '\mcopy\s+(binary\s+)?[^\s(]*';
-    destination constant text := '\mto\s*(program\M|e?''|\$|%[0-9$]*[ls])';
+    destination constant text := '\mto\s*(program\M|e?''|\$|%[0-9$]*l)';
 begin
     if strpos(lower(code collate "C"), 'copy') = 0 then
         return false;
     end if;
-    return code collate "default" ~* (verb || '(%[0-9$]*[is]|(''|\$\w*\$)\s*(\|\||,))[^;]*' || destination)
+    return code collate "default" ~* '\mexecute\M'
+            and code collate "default" ~* (verb || '(%[0-9$]*[is]|(''|\$\w*\$)\s*(\|\||,))[^;]*' || destination)
         or exists (select from synapsedb.placement join pg_class on oid = relation
             where code collate "default" ~* (verb || synapsedb.name_pattern(relname) || '"?\s*(\([^;]*\))?\s*' || destination));
 end

@@ -6,7 +6,8 @@ use crate::not_replicated::superuser;
 const OBJECTS: &str = r#"create table sale (id int primary key); insert into sale select generate_series(1, 300);
     create table whole (id int primary key); create table watched (id int primary key);
     create function named() returns void language sql as $$ copy public."sale" (id) to '/dev/null' $$;
-    create procedure formatted(t text) language plpgsql as $$ begin execute format('COPY %I TO %L', t, '/dev/null'); end $$;
+    create procedure formatted(t text) language plpgsql
+        as $$ begin execute format('COPY %I TO %L', t, '/dev/null'); end $$;
     create function joined(t text) returns void language plpgsql
         as $$ begin execute 'copy ' || t || ' to ' || quote_literal('/dev/null'); end $$;
     create function indirect() returns trigger language plpgsql as 'begin perform named(); return null; end';
@@ -17,6 +18,7 @@ const OBJECTS: &str = r#"create table sale (id int primary key); insert into sal
         as 'begin DELETE FROM ONLY "sale" WHERE id OPERATOR(pg_catalog.<) 0; end';
     create function harmless() returns void language plpgsql as $$ begin
         -- Do not copy sale to the file.
+        perform format('Copy %s to %s', 1, 2);
         copy whole to '/dev/null'; execute format('copy (table %I) to %L', 'whole', '/dev/null');
         execute format('copy %I from %L', 'whole', '/dev/null'); end $$"#;
 
