@@ -9,7 +9,7 @@ use synapsedb_cluster::component::LAG_WARNING;
 use synapsedb_core::zone::Labels;
 use synapsedb_external::LinkBody;
 use synapsedb_ha::failover::api::TakeoverStatus;
-use synapsedb_ops::client::health::{get, lag_warning, reason, warnings};
+use synapsedb_ops::client::health::{get, lag_warning, lossy_failover, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
 
@@ -305,24 +305,6 @@ pub(super) fn warn_of_lossy_failover(cluster: &Cluster) {
     if let Some(warning) = warning {
         super::eprint_line(format_args!("warning: {warning}"));
     }
-}
-
-/// The warning for a node whose write endpoint acknowledges commits that the next primary may not have.
-fn lossy_failover(status: &Value) -> Option<String> {
-    let durability = &component(status, "replication")?["durability"];
-    let remedy = match durability["members"].as_array()?.len() {
-        0 => return None,
-        1 => "add a third node with `synapsedb node join`",
-        _ => {
-            "run `synapsedb config set replication.durability.endpoint_class quorum` and `synapsedb update run`"
-        }
-    };
-    (durability["endpoint_class"] == "local").then(|| {
-        format!(
-            "the write endpoint uses durability class local, so acknowledged commits can be missing after a \
-             failover; {remedy}"
-        )
-    })
 }
 
 fn missing_heartbeats(node: &NodeReport) -> Option<String> {

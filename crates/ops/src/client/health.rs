@@ -62,6 +62,24 @@ pub fn warnings(body: &str) -> Vec<(String, String)> {
     warnings.map(|warning| (field(warning, "name"), field(warning, "text"))).collect()
 }
 
+/// The warning for a node's `/status` if its write endpoint acknowledges commits that the next primary may not have.
+pub fn lossy_failover(status: &Value) -> Option<String> {
+    let durability = &status["components"]["replication"]["status"]["durability"];
+    let remedy = match durability["members"].as_array()?.len() {
+        0 => return None,
+        1 => "add a third node with `synapsedb node join`",
+        _ => {
+            "run `synapsedb config set replication.durability.endpoint_class quorum` and `synapsedb update run`"
+        }
+    };
+    (durability["endpoint_class"] == "local").then(|| {
+        format!(
+            "the write endpoint uses durability class local, so acknowledged commits can be missing after a \
+             failover; {remedy}"
+        )
+    })
+}
+
 /// Posts JSON to a port of a node, and returns the status code and the body.
 pub fn post(
     node: &Node,
