@@ -49,7 +49,8 @@ $check$;
 create or replace function synapsedb.may_export(code text) returns boolean language plpgsql stable
 set search_path = pg_catalog, pg_temp set standard_conforming_strings = on as $export$
 declare
-    verb constant text := '\mcopy\s+(binary\s+)?[^\s(]*';
+    -- Only a message has "not" or "to" before the verb.
+    verb constant text := '(?<!not | to )\mcopy\s+(binary\s+)?[^\s(]*';
     destination constant text := '\mto\s*(program\M|e?''|\$|%[0-9$]*l)';
 begin
     if strpos(lower(code collate "C"), 'copy') = 0 then

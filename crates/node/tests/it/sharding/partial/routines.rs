@@ -19,6 +19,7 @@ const OBJECTS: &str = r#"create table sale (id int primary key); insert into sal
     create function harmless() returns void language plpgsql as $$ begin
         -- Do not copy sale to the file.
         perform format('Copy %s to %s', 1, 2);
+        perform concat('Could not copy sale to ', 1), concat('Failed to copy sale to ', 2);
         copy whole to '/dev/null'; execute format('copy (table %I) to %L', 'whole', '/dev/null');
         execute format('copy %I from %L', 'whole', '/dev/null'); end $$"#;
 
