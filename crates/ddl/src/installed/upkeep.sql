@@ -104,7 +104,7 @@ begin
     -- A failover skips up to a round of blocks.
     elsif steps + 1 < 16 * shares * length and synapsedb.warns_of_failover() then
         raise warning 'sequence % has few values: after some failovers, it can continue at a lower value', sequence
-            using hint = 'The values remain unique. If they must not decrease, give the sequence a larger range.';
+            using hint = 'Values can then repeat. To prevent that, give the sequence a larger range.';
     end if;
 end
 $limits$;

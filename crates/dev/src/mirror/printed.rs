@@ -13,7 +13,7 @@ const OWN_LINES: [&str; 36] = [
     " has few values: after some failovers, it can continue at a lower value",
     "HINT:  The table is emptied when the primary changes.",
     "HINT:  Values can repeat after a failover.",
-    "HINT:  The values remain unique. If they must not decrease",
+    "HINT:  Values can then repeat. To prevent that",
     "PL/pgSQL function synapsedb.report_sequence_limits(",
     "SQL statement \"SELECT synapsedb.report_sequence_limits(",
     "the other nodes repeat ",
