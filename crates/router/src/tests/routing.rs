@@ -220,6 +220,50 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_statement_that_ends_a_lost_transaction_hides_its_loss() {
+    let server = Server::start();
+    let running = start(config(), &[server.address()], Some(1));
+    let client = running.connect(Endpoint::Write).await;
+    client.batch_execute("create table saved (i int)").await.unwrap();
+    let insert = "insert into saved values (1)";
+    for request in [
+        "rollback and chain",
+        "commit and chain",
+        "select 1; rollback",
+        "commit; insert into saved values (2)",
+    ] {
+        client.batch_execute("begin").await.unwrap();
+        server::kill(backend_pid(&client).await);
+        client.batch_execute("select pg_sleep(60)").await.unwrap_err();
+        for sql in [request, insert] {
+            let error = client.batch_execute(sql).await.unwrap_err();
+            assert_eq!(
+                code(&error),
+                Some(&SqlState::IN_FAILED_SQL_TRANSACTION),
+                "{request}: {sql}"
+            );
+        }
+        let recovered = async {
+            while client.batch_execute("rollback; select 1").await.is_err() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        within("the server restarts", PATIENCE, recovered).await;
+    }
+    client.batch_execute("begin").await.unwrap();
+    server::kill(backend_pid(&client).await);
+    client.batch_execute("select pg_sleep(60)").await.unwrap_err();
+    let inserted = async {
+        while client.batch_execute(&format!("rollback; {insert}")).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    within("the server restarts", PATIENCE, inserted).await;
+    assert_eq!(client.query("select from saved", &[]).await.unwrap().len(), 1);
+    running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_error_explains_why_no_node_is_available() {
     let server = Server::start();
     let nowhere = ["127.0.0.1:1".to_owned(), "127.0.0.1:1".to_owned()];

@@ -1,5 +1,6 @@
 //! Responds to requests in the router itself: those that need no server, and those for which no server is available.
 
+use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::input_buffer::InputBuffer;
@@ -80,6 +81,13 @@ impl LocalResponder {
                 _ if !is_there => return Ok(false),
                 _ if self.aborted != AbortState::No => {
                     let body = inbox.get(HEADER_BYTES..whole).unwrap_or_default();
+                    let is_canceled =
+                        self.failure.as_ref().is_some_and(|it| it.sqlstate == "57014");
+                    if tag == b'Q' && !is_canceled && continues_after_rollback(body) {
+                        // The ROLLBACK then only causes a warning.
+                        self.ended(Some(AbortState::Ending));
+                        return Ok(true);
+                    }
                     self.in_aborted_transaction(tag, body, prepared, out);
                 }
                 _ => match self.failure.take() {
@@ -118,7 +126,9 @@ impl LocalResponder {
     ) {
         let split = |bytes| messages::split_text(bytes).unwrap_or((bytes, &[]));
         let (first, rest) = split(body);
-        let ends = |text: &[u8]| ending(Traits::of(text).flags);
+        let ends = |text: &[u8]| {
+            ending(Traits::of(text).flags).filter(|_| commits::texts(text).nth(1).is_none())
+        };
         let answer: &[u8] = match tag {
             b'Q' if ends(first).is_some() => match self.ended(ends(first)) {
                 Some(failure) => return self.answer_with(&failure, tag, out),
@@ -185,8 +195,17 @@ enum AbortState {
     Committing,
 }
 
-/// How a statement ends its transaction, if it does.
+/// How a statement ends its transaction, if it does. AND CHAIN does not count, because it needs a server.
 fn ending(flags: Flags) -> Option<AbortState> {
-    let how = if flags.has(Flags::COMMITS) { AbortState::Committing } else { AbortState::Ending };
-    flags.has(Flags::END).then_some(how)
+    // PREPARE TRANSACTION is a write.
+    let commits = flags.has(Flags::COMMITS.with(Flags::WRITES));
+    let how = if commits { AbortState::Committing } else { AbortState::Ending };
+    (flags.has(Flags::END) && !flags.has(Flags::BEGIN)).then_some(how)
+}
+
+/// Whether the body of a Query begins with a plain ROLLBACK, and has further statements.
+fn continues_after_rollback(body: &[u8]) -> bool {
+    let mut statements = commits::texts(body.strip_suffix(b"\0").unwrap_or(body));
+    statements.next().and_then(|first| ending(Traits::of(first).flags)) == Some(AbortState::Ending)
+        && statements.next().is_some()
 }
