@@ -10,6 +10,9 @@ use super::traits::{Flags, Traits, contains};
 const QUERY_VERBS: &[&str] =
     &["select", "insert", "update", "delete", "merge", "with", "values", "table", "copy", "("];
 
+/// The words with which a SELECT can skip a call.
+const CONDITIONS: &[&str] = &["where", "having", "case", "and", "or", "limit", "offset", "fetch"];
+
 /// A longer query string is not examined by [`openings`].
 const OPENING_BYTES_MAX: usize = 8 * 1024;
 
@@ -20,7 +23,7 @@ pub enum Opening {
     Begin,
     /// SET or RESET.
     Setup,
-    /// A SELECT without a table that calls nothing but `set_config`.
+    /// A SELECT without a table or a condition that calls nothing but `set_config`.
     SetConfig,
     /// A plain COMMIT or ROLLBACK.
     End,
@@ -49,11 +52,21 @@ fn opening(statement: &[u8]) -> Opening {
         let is_simple = |word| {
             let before = std::mem::replace(&mut previous, word);
             !is_any(word, &["from", "table", "into"])
+                && !is_any(word, CONDITIONS)
                 && (word != b"(" || is_any(before, &["set_config"]))
         };
         (Opening::SetConfig, is_select && words.all(is_simple))
     };
-    if is_plain { opening } else { Opening::Other }
+    // A pooler can repeat neither a random seed nor a text in an unknown encoding on another connection.
+    let is_seed = |target: &_| matches!(target, set_targets::Target::Name(name) if name == "seed");
+    let is_repeatable =
+        || !set_targets::of(statement).iter().any(is_seed) && str::from_utf8(statement).is_ok();
+    if is_plain && is_repeatable() { opening } else { Opening::Other }
+}
+
+/// Whether a statement is SHOW, for which even Parse looks up the parameter.
+pub fn is_show(statement: &[u8]) -> bool {
+    has_verb(statement, &["show"])
 }
 
 /// The identifier in the first SET TRANSACTION SNAPSHOT of a query string, if it is well-formed.
@@ -170,6 +183,9 @@ mod tests {
             ("commit and chain", Opening::Other),
             ("rollback to s", Opening::Other),
             ("show a.b", Opening::Other),
+            ("set seed = 0.5", Opening::Other),
+            ("set local a.b = 'seed'", Opening::Setup),
+            ("select set_config('a.b', $1, true) where $1 <> ''", Opening::Other),
             ("set transaction snapshot '1'", Opening::Other),
             ("select set_config('a.b', current_setting('a.b', true), true)", Opening::Other),
             ("select set_config('a.b', name, true) from tenant", Opening::Other),

@@ -181,6 +181,7 @@ impl ResponseForwarder<'_> {
             backend::COMMAND_COMPLETE => self.completed(server, body),
             PORTAL_SUSPENDED => {
                 self.completion.publication.note_completion(b"");
+                self.settings.placeholders.note_completion();
                 Action::Pass
             }
             backend::PARSE_COMPLETE | backend::CLOSE_COMPLETE => {
@@ -244,6 +245,7 @@ impl ResponseForwarder<'_> {
         self.completion.maintenance.failed();
         self.settings.effects.note_error(body);
         self.settings.custom.note_error();
+        self.settings.placeholders.note_error();
         self.completion.databases.failed(body);
         // After COPY by Execute, the server skips messages up to a Sync, and has ignored any Sync before the data.
         if was_copying && server.expected.cycles() == 0 {
@@ -448,6 +450,7 @@ impl ResponseForwarder<'_> {
             return Action::Drop;
         }
         self.commit.requests.complete();
+        self.settings.placeholders.note_completion();
         self.settings.unsaved.note_response(matches!(body, b"COMMIT\0" | b"PREPARE TRANSACTION\0"));
         self.completion.note_tag(self.context, self.settings, body);
         if matches!(body, b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0") {
@@ -575,6 +578,7 @@ impl ResponseForwarder<'_> {
             self.shards.responded(status);
         }
         self.statements.named.settle();
+        self.settings.placeholders.responded(is_last);
         let is_idle = status == b'I' && is_last && !self.client.inbox.is_batch_open();
         self.moves.responded(is_idle);
         if is_idle {

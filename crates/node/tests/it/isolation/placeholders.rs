@@ -1,7 +1,9 @@
 //! A custom parameter exists for a client exactly if that client has set it.
 
 use super::Pool;
-use crate::router_transparency::script::{Step, bind, execute, parse, q, run, sync, x};
+use crate::router_transparency::script::{
+    Part, Step, bind, bind_to, execute, parse, q, run, sync, x,
+};
 use crate::router_transparency::wire::Wire;
 
 const EXISTS: &str = "select current_setting('app.tenant', true) is not null";
@@ -17,6 +19,13 @@ const SETUP: &str =
 fn set_by_bind() -> Step {
     let sql = "select set_config($1, 'x', true)";
     x([parse("", sql), bind("", &["App.Tenant"]), execute("", 0), sync()])
+}
+
+/// An invalid Parse, and a Query that therefore gets no response.
+fn skipped_query() -> Part {
+    let mut part = parse("", "selec");
+    part.0.extend(q("select 1").into_bytes());
+    part
 }
 
 /// A pipeline in the extended protocol, with a Sync after each list of statements.
@@ -70,6 +79,16 @@ async fn a_transaction_leaves_a_connection_with_another_clients_parameter() {
         (q("begin isolation level repeatable read"), q("set local work_mem = '7MB'"));
     for requests in [
         vec![q("show app.tenant")],
+        vec![x([parse("s", "show app.tenant"), sync()])],
+        vec![q("set seed = 0.5"), q(insert)],
+        vec![q("select set_config('app.tenant', 'x', true) where false"), q(insert)],
+        vec![x([parse("", "set app.tenant = x"), bind("", &[]), sync()]), q(insert)],
+        vec![
+            q("begin"),
+            x([parse("", "set work_mem = '7MB'"), bind_to("p", "", &[]), execute("p", 0), sync()]),
+            q(insert),
+            x([execute("p", 0), sync()]),
+        ],
         vec![q("listen jobs"), q("begin"), q(insert)],
         vec![batches(&[&["set work_mem = '7MB'", "begin"]]), q(insert)],
         vec![
@@ -85,12 +104,67 @@ async fn a_transaction_leaves_a_connection_with_another_clients_parameter() {
         vec![q("begin"), x([parse("s", insert), sync()]), run("s", &[])],
         vec![batches(&[&["begin", insert]])],
         vec![batches(&[&["begin"], &[insert]])],
+        vec![batches(&[&["begin"]]), q("selec"), q(insert), x([execute("", 0), sync()])],
+        vec![batches(&[&["begin"]]), x([execute("", 0), parse("", "show app.tenant"), sync()])],
+        vec![q("begin"), q(""), q("-- ping"), q(";"), q(insert)],
         vec![q("begin"), q("commit; begin"), q(insert)],
         vec![q("begin"), q("commit and chain"), q(insert)],
         vec![q("begin"), q("savepoint s"), q("set work_mem = none"), q("rollback to s"), q(insert)],
     ] {
         let steps = Vec::from_iter(requests.iter().map(|step| (1, step)));
         compare(&pool, &[&[(0, &setter)], &steps[..], &[(1, &end)]].concat()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_request_does_not_adopt_another_clients_parameter() {
+    let pool = Pool::new("failed_parameters", SETUP).await;
+    let (set, invalid) = ("set app.tenant = x", "set work_mem = none");
+    let (setter, exists) = (q(set), q(EXISTS));
+    let failed_block = || vec![q("begin isolation level repeatable read"), q(invalid)];
+    let mut cases = vec![
+        vec![q("set app.tenant =")],
+        vec![q(&format!("{invalid}; {set}"))],
+        vec![q(&format!("{set}; {invalid}"))],
+        vec![q(&format!("{set}; commit; {invalid}")), q("show app.tenant")],
+        vec![batches(&[&[invalid, set], &[EXISTS]])],
+        vec![batches(&[&[invalid, set, EXISTS], &[EXISTS]])],
+        vec![batches(&[&[set, invalid], &[EXISTS]])],
+        vec![x([
+            parse("", "select set_config('app.tenant', 'x', true)"),
+            bind("", &[]),
+            execute("", 1),
+            parse("", "selec"),
+            sync(),
+        ])],
+        vec![x([
+            parse("", set),
+            bind("", &[]),
+            execute("", 0),
+            skipped_query(),
+            parse("", "select 2"),
+            sync(),
+        ])],
+        vec![q("begin"), batches(&[&[invalid, "commit"]]), batches(&[&["rollback", EXISTS]])],
+    ];
+    for next in [EXISTS, set] {
+        let skipped = [parse("", "selec"), parse("", set), bind("", &[]), execute("", 0)];
+        let rest = [skipped_query(), sync(), Part(q(next).into_bytes())];
+        let pipeline = x(skipped.into_iter().chain(rest));
+        cases.push(vec![pipeline, q("show app.tenant")]);
+    }
+    for requests in [
+        vec![q(set), q("rollback")],
+        vec![q("select log_in(true)"), q("rollback")],
+        vec![q(&format!("rollback; {EXISTS}"))],
+        vec![batches(&[&[EXISTS], &["rollback"], &[EXISTS]])],
+        vec![q("rollback and chain"), q(EXISTS), q("show transaction_isolation"), q("commit")],
+    ] {
+        cases.push(failed_block().into_iter().chain(requests).collect());
+    }
+    for requests in cases {
+        let steps = Vec::from_iter(requests.iter().map(|step| (1, step)));
+        compare(&pool, &[&[(0, &setter)], &steps[..], &[(1, &exists)]].concat()).await;
     }
 }
 

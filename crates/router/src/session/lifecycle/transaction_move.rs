@@ -12,6 +12,7 @@ use synapsedb_pg::sql::traits::{Flags, Traits};
 use super::{Checkout, Continuation, Session};
 use crate::config::Endpoint;
 use crate::route;
+use crate::servers::connection::{Connection, QueryError};
 use crate::servers::session_entry::{Route, canceled};
 use crate::session::commit::scope::ScopeState;
 use crate::session::listen;
@@ -19,6 +20,7 @@ use crate::session::moves::MoveAction;
 use crate::session::moves::history::{Obstacle, READ_ONLY};
 use crate::session::shards::ShardWait;
 use crate::session::shards::remote::Wait;
+use crate::wire::messages::put_message;
 
 impl Session {
     /// Moves the transaction to the owner of a shard or else the primary, unless it cannot be started again there.
@@ -65,18 +67,36 @@ impl Session {
     }
 
     /// Moves the transaction to another connection on its route if possible, and lets the waiting request continue.
-    async fn change_connection(&mut self, checkout: Checkout) -> Continuation {
-        let may_move = match checkout.server.status {
-            b'T' => self.moves.history.is_only_setup(),
-            status => status == b'I',
-        };
-        if !may_move || self.context.keeps_server() {
+    async fn change_connection(&mut self, mut checkout: Checkout) -> Continuation {
+        let status = checkout.server.status;
+        if status == b'T' && !self.moves.history.is_only_setup() || self.context.keeps_server() {
             return Ok(Some(self.continue_request(checkout)));
         }
-        match self.suspend(checkout).await {
+        // A failed transaction moves too, because the request may end it and continue. It has no savepoint.
+        let has_failed = status == b'E';
+        if has_failed {
+            if let Err(error) = checkout.server.ask("rollback").await {
+                return self.lose(checkout, &error).await;
+            }
+            self.shards.end_transaction(&self.context);
+        }
+        let moved = match self.suspend(checkout).await {
             ControlFlow::Continue(setup) => self.resume(setup).await,
             ControlFlow::Break(result) => result,
+        };
+        let Some(mut checkout) = moved? else {
+            if has_failed {
+                self.client.responder.abort();
+            }
+            return Ok(None);
+        };
+        let has_portal = self.settings.placeholders.has_portal && status != b'I';
+        if let Err(error) = restore_block(&mut checkout.server, has_portal, has_failed).await {
+            // The client is in a transaction, whatever the server has reported.
+            checkout.server.status = b'E';
+            return self.lose(checkout, &error).await;
         }
+        Ok(Some(checkout))
     }
 
     /// Rolls back the transaction and releases its connection. Returns the statements that start it again, unless the
@@ -334,4 +354,30 @@ impl Session {
             Err(error) => self.lose(checkout, &error).await,
         }
     }
+}
+
+/// Gives a transaction that has moved its completed unnamed portal and its failed state.
+async fn restore_block(
+    server: &mut Connection,
+    has_portal: bool,
+    has_failed: bool,
+) -> Result<(), QueryError> {
+    if has_failed {
+        server.ask("begin").await?;
+    }
+    if has_portal {
+        let mut request = Vec::new();
+        put_message(&mut request, b'P', &[b"\0set local lock_timeout from current\0", &[0; 2]]);
+        put_message(&mut request, b'B', &[&[0; 8]]);
+        put_message(&mut request, b'E', &[&[0; 5]]);
+        put_message(&mut request, b'S', &[]);
+        server.request(&request).await?;
+    }
+    if has_failed
+        && let Err(error @ QueryError::Broken(_)) =
+            server.ask("select 'the transaction has failed on another connection'::int").await
+    {
+        return Err(error);
+    }
+    Ok(())
 }

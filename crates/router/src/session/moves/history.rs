@@ -53,7 +53,10 @@ impl History {
         } else if self.has_effects || self.setup.is_empty() && !traits.has(Flags::BEGIN) {
             // There is nothing to learn.
         } else if !traits.has(Flags::UTILITY) {
-            self.note_query(traits);
+            // Drivers test a connection with an empty query, which reads nothing.
+            if self.has_read || commits::texts(text).next().is_some() {
+                self.note_query(traits);
+            }
         } else {
             for statement in commits::texts(text) {
                 if effects::is_transaction_setup(statement) {

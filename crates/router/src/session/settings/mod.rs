@@ -5,6 +5,7 @@ pub(super) mod leftover;
 pub(super) mod parameters;
 mod parse_context;
 mod placeholders;
+mod request_start;
 pub(super) mod unsaved;
 
 use std::collections::BTreeSet;

@@ -6,23 +6,20 @@
 use std::rc::Rc;
 
 use synapsedb_pg::sql::effects::{Effects, Item};
-use synapsedb_pg::sql::session_scope::{self, Opening};
 use synapsedb_pg::sql::set_targets::{self, Target};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::custom::NAMES_MAX;
+use super::request_start::{RequestStart, Setter, names_set_by};
 use crate::servers::connection::Connection;
 use crate::servers::isolation::{Leftover, Tolerance};
 use crate::servers::placeholders::Names;
 use crate::session::context::SessionContext;
 use crate::session::effects::Examination;
 use crate::session::moves::MoveAction;
-use crate::session::shards::bind::Parameters;
 use crate::session::statements::{self, SessionStatements};
 use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, Step};
-use crate::wire::messages::{second_text, split_text};
-use crate::wire::request::messages_of;
 
 /// The custom parameters that exist in a session.
 #[derive(Default)]
@@ -36,6 +33,16 @@ pub(crate) struct Placeholders {
     tolerance: Option<Tolerance>,
     /// The current connection has those of another client, which no request could read so far.
     has_foreign: bool,
+    /// The statements of the current request that set such a parameter, and have not completed.
+    unconfirmed: Vec<Setter>,
+    /// A Query has followed extended messages. After an error it gets no response, so nothing before the Sync may wait.
+    awaits_sync: bool,
+    /// The latest statement runs in the unnamed portal, which outlasts it.
+    leaves_portal: bool,
+    /// The transaction has such a portal.
+    pub(crate) has_portal: bool,
+    /// The current request has failed.
+    has_failed: bool,
     /// A transaction had to change its connection, so later ones start on the right one.
     has_moved: bool,
 }
@@ -56,13 +63,15 @@ impl Placeholders {
         // A session that listens is pinned in a transaction block.
         let must_stay = !may_move || self.has_moved || context.entry.subscriber.get().is_some();
         let is_needed = context.account.has_placeholders.get();
-        self.tolerance = is_needed.then(|| self.tolerance_of(statements, input, false, must_stay));
+        self.tolerance = is_needed
+            .then(|| self.tolerance_of(&RequestStart::of(statements, input, false, must_stay)));
     }
 
     /// Like [`Self::examine`] for a request that follows BEGIN, in a transaction that cannot move.
     pub(crate) fn examine_after_begin(&mut self, statements: &SessionStatements, input: &[u8]) {
         if self.tolerance.is_some() {
-            self.tolerance = Some(self.tolerance_of(statements, input, true, true));
+            self.tolerance =
+                Some(self.tolerance_of(&RequestStart::of(statements, input, true, true)));
         }
     }
 
@@ -73,7 +82,8 @@ impl Placeholders {
     /// The session has been assigned a connection.
     pub(crate) fn assign(&mut self, server: &Connection) {
         self.has_foreign = !server.placeholders.is_subset(&self.names);
-        self.tolerance = None;
+        (self.tolerance, self.awaits_sync) = (None, false);
+        self.forget_unconfirmed();
     }
 
     /// Records the execution of a statement.
@@ -120,8 +130,7 @@ impl Placeholders {
 
     /// Records a parameter that the session may have created.
     pub(super) fn note(&mut self, context: &SessionContext, server: &mut Connection, name: &str) {
-        let is_known =
-            [&self.names, &self.pending, &self.listed].iter().any(|it| it.contains(name));
+        let is_known = self.has(name) || self.listed.contains(name);
         if is_known || !server.starts_without(name) || context.baseline.dedicated.is_some() {
             return;
         }
@@ -154,71 +163,64 @@ impl Placeholders {
 
     /// The names without those that only another client has created on the connection.
     pub(super) fn without_foreign(&self, server: &Connection, mut names: Names) -> Names {
-        names.retain(|name| {
-            !server.placeholders.contains(name)
-                || self.names.contains(name)
-                || self.pending.contains(name)
-        });
+        names.retain(|name| !server.placeholders.contains(name) || self.has(name));
         names
     }
 
-    /// The tolerance of the first request in `input`. If the transaction `must_stay` on the connection, it must also
-    /// suit the later requests.
-    fn tolerance_of(
-        &self,
-        statements: &SessionStatements,
-        input: &[u8],
-        mut is_in_block: bool,
-        mut must_stay: bool,
-    ) -> Tolerance {
-        let (mut names, mut parsed) = (Rc::clone(&self.names), Vec::new());
-        let mut tolerate = |name: String| {
-            if !names.contains(&name) {
-                Rc::make_mut(&mut names).insert(name);
-            }
-        };
-        self.pending.iter().cloned().for_each(&mut tolerate);
-        let mut is_harmless = false;
-        'request: for (tag, body) in messages_of(input) {
-            let parse = match tag {
-                b'Q' => body,
-                b'B' => {
-                    let own = parsed.iter().rfind(|(name, _)| Some(*name) == second_text(body));
-                    own.map_or_else(|| statements.bound_statement(body), |(_, parse)| *parse)
-                }
-                b'P' => {
-                    parsed.extend(split_text(body));
-                    continue;
-                }
-                b'D' | b'C' | b'E' => continue,
-                _ => {
-                    is_harmless = tag == b'S';
-                    break;
-                }
-            };
-            if parse.is_empty() {
-                break;
-            }
-            for (statement, opening) in session_scope::openings(statements::text(parse)) {
-                match opening {
-                    Opening::Begin => is_in_block = true,
-                    // A later BEGIN makes it part of the block, but a move would not repeat it.
-                    Opening::Setup => must_stay |= !is_in_block,
-                    Opening::End | Opening::SetConfig => must_stay = true,
-                    Opening::Other => break 'request,
-                }
-                is_in_block &= opening != Opening::End;
-                let bind = if tag == b'B' { body } else { b"" };
-                names_set_by(statement, parse, bind).for_each(&mut tolerate);
-            }
-            if tag == b'Q' {
-                is_harmless = true;
-                break;
+    /// The parameters that may exist for a request that starts like this.
+    fn tolerance_of(&self, start: &RequestStart) -> Tolerance {
+        if start.is_harmless {
+            return Tolerance::Any;
+        }
+        let mut names = Rc::clone(&self.names);
+        for name in self.pending.iter().chain(start.setters.iter().map(|it| &it.name)) {
+            if !names.contains(name) {
+                Rc::make_mut(&mut names).insert(name.clone());
             }
         }
-        match is_harmless && !(is_in_block && must_stay) {
-            true => Tolerance::Any,
-            false => Tolerance::Only(names),
+        Tolerance::Only(names)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.names.contains(name) || self.pending.contains(name)
+    }
+
+    /// A statement of the current request has completed.
+    pub(crate) fn note_completion(&mut self) {
+        self.has_portal = self.leaves_portal;
+        self.unconfirmed.retain(|setter| setter.position > 0);
+        self.unconfirmed.iter_mut().for_each(|setter| setter.position -= 1);
+    }
+
+    /// Records the start of a message that is about to be forwarded.
+    fn note_portal(&mut self, message: &[u8]) {
+        match message {
+            [b'B', ..] => self.leaves_portal = true,
+            [b'Q', ..] => self.leaves_portal = false,
+            [b'C', _, _, _, _, b'P', 0, ..] => {
+                (self.leaves_portal, self.has_portal) = (false, false)
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn note_error(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// A request has ended. If it `is_last`, no other is in progress.
+    pub(crate) fn responded(&mut self, is_last: bool) {
+        if std::mem::take(&mut self.has_failed) {
+            self.forget_unconfirmed();
+        }
+        self.unconfirmed.clear();
+        self.awaits_sync &= !is_last;
+    }
+
+    /// The server cannot tell that these statements have not run, because the parameters exist anyway.
+    fn forget_unconfirmed(&mut self) {
+        for setter in self.unconfirmed.drain(..) {
+            self.pending.remove(&setter.name);
         }
     }
 }
@@ -226,38 +228,33 @@ impl Placeholders {
 impl Forwarder<'_, '_> {
     /// Holds back the first message of a request that could read another client's placeholder.
     pub(crate) fn avoid_placeholders(&mut self, tag: u8) -> Option<Step> {
-        if !self.settings.placeholders.has_foreign
-            || self.client.inbox.is_batch_open()
-            || matches!(tag, b'S' | b'X')
-        {
+        let state = &mut self.settings.placeholders;
+        if !state.has_foreign || matches!(tag, b'X' | b'd' | b'c' | b'f') {
             return None;
         }
-        // Only the responses to earlier requests show whether a transaction is open.
+        if tag == b'S' || state.awaits_sync || self.client.inbox.is_batch_open() {
+            state.note_portal(&self.data[self.at..]);
+            state.awaits_sync = tag != b'S' && (state.awaits_sync || matches!(tag, b'Q' | b'F'));
+            return None;
+        }
+        // Only the responses to earlier requests show whether a transaction is open, and what they have set.
         if self.is_busy() {
             return Some(self.wait());
         }
-        let state = &mut self.settings.placeholders;
+        let (state, existing) = (&mut self.settings.placeholders, &self.server.placeholders);
+        // The message may have been examined and held back before.
+        state.forget_unconfirmed();
+        state.has_foreign = !existing.iter().all(|name| state.has(name));
         let (input, is_in_block) = (&self.data[self.at..], self.server.status != b'I');
-        let Tolerance::Only(names) = state.tolerance_of(self.statements, input, is_in_block, false)
-        else {
-            return None;
-        };
-        state.has_foreign = false;
-        if self.server.placeholders.is_subset(&names) {
-            return None;
+        let mut start = RequestStart::of(self.statements, input, is_in_block, false);
+        if matches!(state.tolerance_of(&start), Tolerance::Only(names) if !existing.is_subset(&names))
+        {
+            (state.has_foreign, state.has_moved) = (false, true);
+            return Some(self.stop_for(StopReason::Move(MoveAction::ChangeConnection)));
         }
-        state.has_moved = true;
-        Some(self.stop_for(StopReason::Move(MoveAction::ChangeConnection)))
+        start.setters.retain(|setter| existing.contains(&setter.name) && !state.has(&setter.name));
+        state.unconfirmed = start.setters;
+        state.note_portal(input);
+        None
     }
-}
-
-/// The custom parameters that a statement names. `parse` and `bind` supply its parameters.
-fn names_set_by(statement: &[u8], parse: &[u8], bind: &[u8]) -> impl Iterator<Item = String> {
-    let mut values = None;
-    set_targets::of(statement).into_iter().filter_map(move |target| {
-        let Target::Bound(position) = target else { return target.custom_name() };
-        let values = values.get_or_insert_with(|| Parameters::of(parse, bind).0);
-        let name = str::from_utf8(values.get(position)?.value?).ok()?;
-        Target::Name(name.to_ascii_lowercase()).custom_name()
-    })
 }
