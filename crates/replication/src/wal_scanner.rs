@@ -236,7 +236,7 @@ impl WalScanner {
         const HEAP: u8 = 10;
         const SEQUENCE: u8 = 15;
         const MULTI_INSERT: (u8, u8) = (9, 0x50);
-        // It has no block, and accompanies an update of `pg_class`.
+        // This record has no block, and accompanies an update of `pg_class`.
         const TRUNCATE: u8 = 0x30;
         const INPLACE: u8 = 0x70;
         const HAS_IMAGE: u8 = 0x10;

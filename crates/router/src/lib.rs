@@ -121,7 +121,7 @@ pub struct Environment {
     pub authorities: Arc<arc_swap::ArcSwap<RootCertStore>>,
     /// Rereads the agent's configuration file.
     pub read_again: ConfigLoader,
-    /// Development mode: roles that have the default password are not asked for it.
+    /// Development mode: roles that have the default password are not prompted for it.
     pub development: bool,
 }
 

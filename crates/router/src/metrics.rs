@@ -96,7 +96,7 @@ pub(crate) enum EndedBy {
     Draining,
     /// By an operator.
     Killed,
-    /// Its shared listener was lost, or it did not read its notifications.
+    /// The session's shared listener was lost, or the client did not read its notifications.
     Deaf,
 }
 

@@ -18,13 +18,13 @@ use super::unused_rows::{self, RowUse};
 /// How the publisher treats the rows of a relation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RelationKind {
-    /// They are replicated.
+    /// The rows are replicated.
     Replicated,
-    /// They belong to this node.
+    /// The rows belong to this node.
     Internal,
-    /// They are DDL statements (`synapsedb.ddl`).
+    /// The rows are DDL statements (`synapsedb.ddl`).
     Ddl,
-    /// They are [instructions](synapsedb_replica::placement::control).
+    /// The rows are [instructions](synapsedb_replica::placement::control).
     Control,
 }
 
@@ -52,9 +52,9 @@ pub(super) struct Relation {
     pub(super) raw: Bytes,
     pub(super) kind: RelationKind,
     pub(super) row_use: RowUse,
-    /// Whether its rows are the tables' policies.
+    /// Whether the relation's rows are the tables' policies.
     pub(super) is_policy: bool,
-    /// Whether it is `synapsedb.probe`, which only agents write.
+    /// Whether the relation is `synapsedb.probe`, which only agents write.
     pub(super) is_probe: bool,
     /// Whether only agents write its rows.
     pub(super) is_agents: bool,

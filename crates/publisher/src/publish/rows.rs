@@ -62,7 +62,7 @@ impl Publisher<'_> {
             Some(Instruction::Pause(is_paused)) => self.is_paused = is_paused,
             Some(Instruction::Carry(messages)) => {
                 messages.iter().try_for_each(|message| self.spool(message))?;
-                // They use the OIDs of another server.
+                // The carried messages use the OIDs of another server.
                 self.relations.reset_spooled();
             }
             None => {}

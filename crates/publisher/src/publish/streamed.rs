@@ -21,7 +21,7 @@ use super::unused_rows::{self, RowUse};
 
 /// How many bytes are replayed before the publisher attends to acknowledgments again.
 const REPLAY_BYTES: usize = 256 << 10;
-/// How often, and how far apart, the server is asked for the origin of a commit that it is still recording.
+/// How often, and how far apart, the server is polled for the origin of a commit that it is still recording.
 const ORIGIN_ATTEMPTS: u32 = 200;
 const ORIGIN_RETRY: Duration = Duration::from_millis(5);
 
@@ -47,7 +47,7 @@ struct Transaction {
     /// The origin, if the stream named one of ours. The transaction is then not published, and its rows in users'
     /// tables are not staged. The stream omits the origin if the first change is not a row.
     internal_origin: Option<String>,
-    /// Its relation messages, by offset in `staging`.
+    /// The transaction's relation messages, by offset in `staging`.
     descriptions: BTreeMap<u64, (u32, Description)>,
     /// For each relation, when its rows are needed.
     row_uses: BTreeMap<u32, RowUse>,
@@ -207,7 +207,7 @@ enum MessageKind {
     Staged,
     EndOfBlock,
     Commit(Commit),
-    /// It does not belong to a streamed transaction.
+    /// The message does not belong to a streamed transaction.
     Other,
 }
 

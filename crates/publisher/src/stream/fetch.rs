@@ -53,7 +53,7 @@ struct BetterSource {
 /// them.
 ///
 /// # Errors
-/// Its spool here belongs to another cluster or node, or is in use.
+/// The origin's local spool belongs to another cluster or node, or is in use.
 pub async fn run(
     recent: Arc<RecentWrites>,
     origin: NodeId,

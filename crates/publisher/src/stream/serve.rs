@@ -188,7 +188,7 @@ where
     }
 }
 
-/// Tells the peer what commits wait for.
+/// Notifies the peer of the durability class that commits are waiting for.
 async fn write_urgency<W>(io: &mut W, class: Class, defers_sync: bool) -> std::io::Result<()>
 where
     W: tokio::io::AsyncWrite + Unpin,

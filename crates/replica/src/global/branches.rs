@@ -30,7 +30,7 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// A copy may take this many times as long as the vote, in addition to the timeout, before a substitute is proposed.
 const COPY_TIME_FACTOR: u32 = 3;
 
-/// What the tasks that wait for a branch can observe. The channel closes when the branch is dropped.
+/// The state of a branch, as seen by the tasks that wait for it. The channel closes when the branch is dropped.
 #[derive(Clone, Debug, Default)]
 pub struct BranchState {
     /// This node's vote, with the reason for a refusal.
@@ -447,7 +447,7 @@ impl CopyClaim {
         self.branches.released.send_if_modified(|released| released.insert(self.gid.clone()));
     }
 
-    /// Whether its prepared state was rolled back so that it can be applied.
+    /// Whether the branch's prepared state was rolled back so that the branch can be applied.
     pub fn is_released(&self) -> bool {
         self.branches.released.borrow().contains(&self.gid)
     }

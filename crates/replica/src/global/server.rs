@@ -42,7 +42,7 @@ pub async fn commit_sessions(client: &Client, database: DatabaseId) -> Result<us
     Ok(if database.is_main() && row.get(0) { GLOBAL_ORIGINS.len() } else { 1 })
 }
 
-/// Those of these transactions that have no record of a commit here. A record is kept until its decision is pruned.
+/// Returns the given transactions that have no local commit record. A record is kept until its decision is pruned.
 ///
 /// # Errors
 /// The server reports an error.

@@ -7,7 +7,7 @@ use synapsedb_pg::pgoutput::{self, Message};
 /// Writes an instruction.
 pub const WRITE: &str = "select synapsedb.control_stream($1)";
 
-/// What the decoder of a transaction must do.
+/// An instruction to the decoder of a transaction.
 pub enum Instruction {
     /// Whether the following rows concern only this node.
     Pause(bool),

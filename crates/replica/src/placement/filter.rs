@@ -28,12 +28,12 @@ pub struct LocalShards {
     is_archived: bool,
 }
 
-/// What this node does with a change.
+/// How this node handles a change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Disposition {
-    /// It is applied as usual.
+    /// The change is applied as usual.
     Apply,
-    /// It is ignored, because this node does not store the shard.
+    /// The change is ignored, because this node does not store the shard.
     Skip,
     /// Only the WAL archive needs it.
     Archive,

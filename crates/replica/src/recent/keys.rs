@@ -27,15 +27,15 @@ const CASELESS_OID: u32 = 1;
 /// A non-partial unique index on plain columns of a local table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UniqueIndex {
-    /// Its local name, which the server reports in a violation.
+    /// The index's local name, which the server reports in a violation.
     pub name: String,
-    /// Whether it is the primary key's.
+    /// Whether this is the primary key index.
     pub is_primary: bool,
-    /// Whether it is checked immediately rather than at the end of a statement or transaction.
+    /// Whether the index is checked immediately rather than at the end of a statement or transaction.
     pub(crate) is_immediate: bool,
     /// `NULLS NOT DISTINCT`.
     pub nulls_equal: bool,
-    /// Its columns.
+    /// The index's columns.
     pub columns: Vec<String>,
     /// How it compares each column; empty while it is being built.
     pub(crate) equalities: Vec<Option<Equality>>,
@@ -74,7 +74,7 @@ pub fn text_sql(row: &str, column: &str) -> String {
 /// The keys and the conflict policy of a local table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalKeys {
-    /// Its unique indexes.
+    /// The table's unique indexes.
     pub indexes: Vec<UniqueIndex>,
     /// The conflict policy, unless it is plain last-write-wins. While the policy changes, all writes are recorded.
     pub policy: Option<TablePolicy>,

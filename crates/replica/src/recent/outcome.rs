@@ -137,7 +137,7 @@ pub fn serve(recent: &Arc<RecentWrites>) {
     });
 }
 
-/// What this agent knows of a transaction.
+/// Returns a transaction's commit status, as far as this agent knows it.
 async fn answer(recent: &RecentWrites, question: &OutcomeQuery) -> CommitStatus {
     let asked = Instant::now();
     if let (Some(seen), _) = recent.outcomes.look(question, asked) {

@@ -25,7 +25,7 @@ pub enum RetryTarget {
 
 /// A change for whose rows conflict resolution is repeated.
 pub struct RepeatedResolution {
-    /// Its transaction.
+    /// The change's transaction.
     pub version: RowVersion,
     /// The relation of the change as its stream describes it.
     pub relation: Bytes,

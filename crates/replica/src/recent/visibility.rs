@@ -60,7 +60,7 @@ impl OwnCommits {
         self.decoded(xid, time, Lsn::ZERO);
     }
 
-    /// Where a recent commit ends in the WAL, if the publisher has read it. The time tells reused IDs apart.
+    /// Where a recent commit ends in the WAL, if the publisher has read it. The time distinguishes reused IDs.
     pub fn end_of(&self, xid: u32, time: Timestamp) -> Option<Lsn> {
         self.decoded.lock().iter().find(|it| (it.0, it.1) == (xid, time)).map(|it| it.2)
     }

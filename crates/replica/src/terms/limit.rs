@@ -7,13 +7,13 @@ use synapsedb_core::lsn::Lsn;
 use synapsedb_core::version::VersionVector;
 use tokio::sync::watch;
 
-/// What the apply workers may start.
+/// The limit on the transactions that the apply workers may start.
 #[derive(Default)]
 pub struct ApplyLimit(Arc<watch::Sender<Positions>>);
 
 #[derive(Default)]
 struct Positions {
-    /// What the workers have started or may start.
+    /// The positions up to which the workers have started or may start transactions.
     allowed: VersionVector,
     is_paused: bool,
 }

@@ -21,11 +21,11 @@ use crate::global::copy;
 pub struct Orphan {
     /// The ended term to which it belongs.
     pub term: Epoch,
-    /// Whether its client may have received a success.
+    /// Whether the orphan's client may have received a success response.
     pub acknowledgment: Acknowledgment,
-    /// Whether it contains DDL, which cannot be replayed or reverted.
+    /// Whether the orphan contains DDL, which cannot be replayed or reverted.
     pub has_ddl: bool,
-    /// It may have read the orphans that committed before this position: its commit, or its PREPARE.
+    /// This orphan may have read the orphans that committed before this position: its commit, or its PREPARE.
     pub read_before: Lsn,
 }
 
@@ -50,7 +50,7 @@ pub struct Scan {
     reader: Option<ChangeReader>,
 }
 
-/// What one transaction contains.
+/// A summary of one transaction's contents.
 #[derive(Default)]
 struct Summary {
     marker: Option<Marker>,

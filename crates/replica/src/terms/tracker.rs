@@ -26,14 +26,14 @@ const RECHECK: Duration = Duration::from_millis(50);
 
 type SharedScan = Arc<tokio::sync::Mutex<Scan>>;
 
-/// What an apply worker does with a transaction.
+/// How an apply worker handles a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The worker applies it.
     Apply,
-    /// It is an orphan: the worker advances its position without applying it.
+    /// The transaction is an orphan: the worker advances its position without applying it.
     Skip,
-    /// It is not yet known whether it is an orphan.
+    /// It is not yet known whether the transaction is an orphan.
     Wait,
 }
 

@@ -36,7 +36,7 @@ const DECODING_ATTEMPTS: u32 = 3;
 /// The state of an apply worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LaneState {
-    /// It has not applied or waited yet.
+    /// The worker has not applied or waited yet.
     #[default]
     Starting,
     /// Transactions are applied as they come.
@@ -66,7 +66,7 @@ pub struct LockWait {
 pub struct LaneActivity {
     /// The state of the apply worker.
     pub state: LaneState,
-    /// Its last observed lock wait.
+    /// The worker's last observed lock wait.
     pub lock_wait: Option<LockWait>,
     /// The node from which the origin's transactions are fetched.
     pub source: Option<NodeId>,

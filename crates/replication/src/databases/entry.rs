@@ -1,4 +1,4 @@
-//! What the agent keeps in memory about one additional database.
+//! The agent's in-memory state for one additional database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -81,7 +81,7 @@ impl Instance {
 pub(super) struct Entry {
     pub(super) id: DatabaseId,
     pub(super) instance: watch::Sender<Option<Arc<Instance>>>,
-    /// Whether its replication runs on enough nodes for clients to write without delay.
+    /// Whether the database's replication runs on enough nodes for clients to write without delay.
     pub(super) is_ready: AtomicBool,
     /// The ends of its spools while no instance has them open; absent until they have been read.
     pub(super) tails: Mutex<Option<VersionVector>>,

@@ -70,7 +70,7 @@ impl Handle {
         ArchiveHold::new(self.0.clone())
     }
 
-    /// What a member has of each origin. Its server need not run.
+    /// The positions that a member has received from each origin. The member's server need not run.
     pub async fn received(&self, node: NodeId, limit: Duration) -> Result<DatabasePositions> {
         self.0.positions(node, Publishing::None, limit).await
     }

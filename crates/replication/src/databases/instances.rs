@@ -85,7 +85,7 @@ pub(super) struct Manager {
     pub(super) resuming: tokio::sync::Mutex<()>,
     /// The clients that wait for a database to be resumed.
     pub(super) turns: Turns,
-    /// What the archiver has read; absent unless this node archives.
+    /// The positions up to which the archiver has read; absent unless this node archives.
     pub(super) archived: Mutex<Option<DatabasePositions>>,
     /// Requests a survey.
     pub(super) wake: Notify,
@@ -303,7 +303,7 @@ impl Manager {
         !self.received(entry).is_ok_and(|received| received.get(here) <= end.max(checked))
     }
 
-    /// What this node has applied in a database, which may be suspended.
+    /// The positions that this node has applied in a database, which may be suspended.
     pub(super) fn applied(&self, id: DatabaseId) -> VersionVector {
         let mut applied =
             self.last_survey().get(id).map(|found| found.applied.clone()).unwrap_or_default();

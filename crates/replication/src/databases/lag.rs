@@ -125,7 +125,7 @@ impl LagMonitor {
     }
 }
 
-/// What each reporting member has applied or committed.
+/// The positions that each reporting member has applied or committed.
 fn positions<'a>(
     members: &[NodeId],
     facts: impl Fn(NodeId) -> Option<&'a Facts>,

@@ -48,7 +48,7 @@ pub(super) fn serve(manager: &Arc<Manager>) {
 }
 
 impl Manager {
-    /// What a member has of each origin.
+    /// A member's position for each origin.
     pub(super) async fn positions(
         &self,
         node: NodeId,
@@ -75,7 +75,7 @@ impl Manager {
         }
     }
 
-    /// What a member has applied in these databases. An earlier release can report only what it has received.
+    /// A member's applied positions in these databases. An earlier release can report only its received positions.
     pub(super) async fn applied_by(
         &self,
         node: NodeId,

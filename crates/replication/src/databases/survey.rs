@@ -27,7 +27,7 @@ pub(super) struct Observed {
     /// The position of its slot; absent if the slot is missing or lost.
     pub(super) confirmed: Option<Lsn>,
     pub(super) has_next_slot: bool,
-    /// Whether its slot retains much older transaction IDs than the slot of the main database.
+    /// Whether the database's slot retains much older transaction IDs than the slot of the main database.
     pub(super) delays_freezing: bool,
     /// Whether the difference is so large that an anti-wraparound vacuum will soon be ineffective.
     pub(super) prevents_freezing: bool,
@@ -149,7 +149,7 @@ impl Survey {
         self.databases.iter().find(|found| found.local.name.as_deref() == Some(name))
     }
 
-    /// What remains to be done until this node agrees with the cluster about a database.
+    /// The next step needed to reconcile a database on this node with the cluster state.
     pub(super) fn next_step(&self, id: DatabaseId, state: &ClusterState) -> Option<Step> {
         let local = self.get(id).map(|found| &found.local);
         let had_name = |rival| {

@@ -15,7 +15,7 @@ use super::instances::Manager;
 
 const SERVICE: &str = "databases.recently_queried";
 const INTERVAL: Duration = Duration::from_secs(5);
-/// What starting and stopping an instance counts toward the budget. The instance paces its pass itself.
+/// The budget cost of starting and stopping an instance. The instance paces its pass itself.
 const RESUME_COST_MS: u64 = 2_000;
 /// After this time, another database gets its turn. The pass continues later.
 const TURN_MAX: Duration = Duration::from_secs(600);

@@ -10,7 +10,7 @@ use synapsedb_replica::this_node::scope;
 /// A replicated database of a server.
 #[derive(Clone, Debug)]
 pub struct ServerDatabase {
-    /// Its identifier.
+    /// The database's identifier.
     pub id: DatabaseId,
     /// How the agent's role connects to it.
     pub config: Config,
@@ -42,7 +42,7 @@ impl ServerDatabase {
         Ok(all)
     }
 
-    /// Its spool directory, given that of the main database.
+    /// The database's spool directory, given that of the main database.
     pub fn spool_dir(&self, main: &Path) -> PathBuf {
         scope::spool_dir(main, self.id)
     }

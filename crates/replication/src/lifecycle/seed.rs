@@ -35,7 +35,7 @@ const COPIES_MAX: u32 = 5;
 pub struct SourceNode {
     /// The node.
     pub node: NodeId,
-    /// Its incarnation.
+    /// The node's incarnation.
     pub incarnation: Incarnation,
 }
 
@@ -252,7 +252,7 @@ pub fn copy_spools(
         let id = SpoolId { cluster: identity.cluster_id, origin, incarnation };
         let copy = to.join(format!("{origin}-{incarnation}"));
         let mut tries = 0;
-        // Its writer may concurrently abort a transaction and write another in its place.
+        // The spool's writer may concurrently abort a transaction and write another in its place.
         while let Err(error) = spool::copy(&dir, &copy, id, limits) {
             tries += 1;
             if tries == COPIES_MAX || !matches!(error, SpoolError::Corrupt { .. }) {

@@ -75,7 +75,7 @@ fn not_finished(transaction: &prepared::PreparedTransaction) -> String {
 /// Prepares the old server for the upgrade. An agent can still use it afterward.
 ///
 /// # Errors
-/// It has [`UnpublishedCommits`], prepared transactions or subscriptions, or a query fails.
+/// The old server has [`UnpublishedCommits`], prepared transactions or subscriptions, or a query fails.
 pub async fn leave(old: &PgConfig, identity: &Identity, config: &Config) -> Result<UpgradeState> {
     let client = client::connect(&old.named("synapsedb upgrade")).await?;
     if let Some(transaction) = prepared::list(&client).await?.first() {

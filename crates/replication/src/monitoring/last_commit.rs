@@ -25,7 +25,7 @@ pub(crate) struct LastCommit(Mutex<Option<Session>>);
 
 struct Session {
     client: Client,
-    /// It ends with the connection, because a restarted server can reuse transaction IDs.
+    /// The sample is discarded with the connection, because a restarted server can reuse transaction IDs.
     last: Option<Sample>,
 }
 

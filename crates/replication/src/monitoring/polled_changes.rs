@@ -29,7 +29,7 @@ const APPLY_GLOBALS: &str = "select synapsedb.settle_globals(false, true)";
 /// The sessions, and the runtime that drives them, since callers may run on other event loops.
 pub(crate) struct Publication {
     confirming: Mutex<Option<Session>>,
-    /// It can wait for a client's lock, which must not delay the confirmation of other changes.
+    /// This session can wait for a client's lock, which must not delay the confirmation of other changes.
     publishing: Mutex<Option<Session>>,
     runtime: runtime::Handle,
 }

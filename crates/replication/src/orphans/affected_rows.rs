@@ -28,7 +28,7 @@ const VALUES_PER_STATEMENT: usize = 20_000;
 /// The rows to replace.
 pub(super) struct AffectedRows {
     tables: BTreeMap<TableName, AffectedTable>,
-    /// What the first orphan had seen of the other nodes.
+    /// The positions of the other nodes that the first orphan had seen.
     seen: VersionVector,
     /// The latest commit time of an orphan.
     latest: Timestamp,

@@ -65,7 +65,7 @@ impl<'a> Replayer<'a> {
     /// Determines which local rows the orphan cannot have seen.
     ///
     /// # Errors
-    /// A spool or the server cannot be read, which says nothing about the orphan.
+    /// A spool or the server cannot be read, which is unrelated to the orphan.
     pub(super) async fn prepare(&mut self, header: &Header) -> Result<()> {
         let origins = self.client.query(queries::ORIGINS, &[]).await?;
         let origin = |row: &tokio_postgres::Row| Ok((row.get::<_, &str>(0).parse()?, row.get(1)));

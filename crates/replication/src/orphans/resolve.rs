@@ -353,7 +353,7 @@ impl PendingOrphan<'_> {
     }
 }
 
-/// Whether an error says nothing about the orphan, so that the replay is retried.
+/// Whether an error is unrelated to the orphan, so that the replay is retried.
 fn is_transient(error: &anyhow::Error) -> bool {
     let server = error.downcast_ref::<tokio_postgres::Error>();
     let is_canceled = |code: &str| code == "57014";

@@ -66,7 +66,7 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
             reverter.report(orphans.len(), "DDL cannot be reverted, so the node needs a reseed");
             sleep(RETRY_PAUSE).await;
         } else if !orphans.is_empty() && !gids.is_empty() {
-            // They hold table locks, and one that commits during the revert would count as reverted.
+            // These transactions hold table locks, and one that commits during the revert would count as reverted.
             reverter.report(
                 orphans.len(),
                 &format!("reverting them waits for {}", stranded::describe(&gids)),

@@ -45,7 +45,7 @@ pub(super) type TableName = (String, String);
 #[derive(Serialize, Deserialize)]
 struct OpenRequest {
     tables: Vec<TableName>,
-    /// What the snapshot must contain.
+    /// The positions that the snapshot must contain.
     contains: VersionVector,
 }
 

@@ -28,7 +28,7 @@ pub(super) struct StrandedTransactions {
     terms: Vec<Epoch>,
     /// When the server first responded after these terms had ended.
     ended_since: Option<Instant>,
-    /// What was prepared when the last request of the terms had finished. Until then, all prepared transactions count.
+    /// The prepared transactions as of the end of the terms' last request. Until then, all prepared transactions count.
     members: Option<BTreeSet<String>>,
     blocking_since: BTreeMap<String, Instant>,
     revert_waits_since: Option<Instant>,

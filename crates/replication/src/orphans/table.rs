@@ -13,14 +13,14 @@ use synapsedb_replica::this_node::ThisNode;
 use synapsedb_transactions::replay::staging::{self, literal};
 use tokio_postgres::types::ToSql;
 
-/// What reverting needs to know of a table.
+/// The table metadata needed for a revert.
 #[derive(Debug, Deserialize)]
 pub(super) struct Table {
     pub(super) schema: String,
     pub(super) name: String,
     has_identity_index: bool,
     pub(super) has_policy: bool,
-    /// Whether its checks and generated columns can give other results than they gave the writer of a row.
+    /// Whether the table's checks and generated columns can evaluate differently than they did for a row's writer.
     depends_on_session: bool,
     /// Whether a domain can reject a stored value, such as a null, so that a whole row cannot serve as a search key.
     has_skippable_domains: bool,

@@ -36,14 +36,14 @@ pub(crate) struct ConnectionRequest<'a> {
     pub(crate) startup_settings: &'a StartupSettings,
     /// The role may log in to the database, as far as is known.
     pub(crate) known: bool,
-    /// It requests a replication session.
+    /// The client requests a replication session.
     pub(crate) replicates: bool,
     /// The database may have a login event trigger, which must fire for the client.
     pub(crate) has_login_trigger: bool,
 }
 
 impl ConnectionRequest<'_> {
-    /// Whether it keeps its first connection, regardless of its startup packet.
+    /// Whether the client keeps its first connection, regardless of its startup packet.
     fn keeps(self, account: &Account) -> bool {
         self.replicates || account.pooling.get().mode == PoolMode::Session
     }
@@ -119,7 +119,7 @@ struct FirstConnection {
     address: Rc<Address>,
 }
 
-/// What pooling needs to know about a new session, apart from the settings of its packet.
+/// The state of a new session that is relevant to pooling, apart from the settings of its packet.
 #[derive(Default)]
 struct InitialState {
     /// Why the session cannot share connections.

@@ -101,7 +101,7 @@ pub(crate) struct StartupPacket {
     minor: u16,
     /// The parameters, without protocol options (`_pq_.`).
     pub(crate) parameters: Vec<(String, String)>,
-    /// The protocol's options that it asked for.
+    /// The protocol options that the client requested.
     protocol_options: Vec<String>,
     /// The router's own settings, which are removed from the parameters.
     pub(crate) settings: StartupSettings,
@@ -145,14 +145,14 @@ impl StartupPacket {
         out
     }
 
-    /// Whether it requests a replication session.
+    /// Whether the packet requests a replication session.
     pub(crate) fn replicates(&self) -> bool {
         // PostgreSQL accepts any unique prefix of a Boolean value, in any case.
         let value = self.parameter("replication").unwrap_or("off").to_ascii_lowercase();
         !["false", "off", "no", "0"].iter().any(|word| word.starts_with(&value))
     }
 
-    /// Whether it requests physical replication, which connects to no database.
+    /// Whether the packet requests physical replication, which connects to no database.
     pub(crate) fn is_physical_replication(&self) -> bool {
         self.replicates()
             && self.parameter("replication") != Some("database")

@@ -57,7 +57,7 @@ pub(crate) struct Admission {
     cancels: Slots,
     counts: ClientCounts,
     failed_logins: audit::Limiter,
-    /// Development mode: roles that have the default password are not asked for it.
+    /// Development mode: roles that have the default password are not prompted for it.
     development: bool,
     /// Derives the salt of a nonexistent role, so that it resembles an existing role.
     mock_secret: [u8; 32],

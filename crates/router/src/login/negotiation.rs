@@ -14,7 +14,7 @@ use crate::wire::event_loop::Tcp;
 use crate::wire::messages::Failure;
 use crate::wire::socket::Socket;
 
-/// A client may ask for GSSAPI, then for TLS, and must then begin.
+/// A client may request GSSAPI, then TLS, and must then send its actual request.
 const FIRST_PACKETS_MAX: usize = 3;
 
 /// A client's first request after encryption has been negotiated.

@@ -20,7 +20,7 @@ const SESSION_SETTINGS: [(&str, &str); 3] =
 pub(crate) struct Role {
     /// `pg_authid.rolpassword`, unless it has expired.
     pub(crate) verifier: Option<String>,
-    /// It may log in.
+    /// The role may log in.
     pub(crate) may_login: bool,
     /// `rolconnlimit`; negative for none.
     pub(crate) connections_max: i32,
@@ -40,13 +40,13 @@ pub(crate) struct Role {
     /// The roles that it is a direct or indirect member of. Older agents omit this field and the following ones.
     #[serde(default)]
     pub(crate) memberships: Option<Vec<String>>,
-    /// Its other attributes and its settings for all databases.
+    /// The role's other attributes and its settings for all databases.
     #[serde(default)]
     role_digest: Option<String>,
-    /// Its settings in the database; `None` if the database does not exist.
+    /// The role's settings in the database; `None` if the database does not exist.
     #[serde(default)]
     database_digest: Option<String>,
-    /// It is the bootstrap superuser or the agent's role, which are not replicated.
+    /// The role is the bootstrap superuser or the agent's role, which are not replicated.
     #[serde(default)]
     pub(crate) is_local: bool,
     /// The database may have a login event trigger. The server clears this flag at the first login without one.

@@ -68,9 +68,9 @@ pub(crate) struct SessionSnapshot {
     pub(crate) asked: Option<Duration>,
     /// The number of its named prepared statements.
     pub(crate) prepared: usize,
-    /// Its server connection is not part of a pool.
+    /// The session's server connection is not part of a pool.
     pub(crate) dedicated: bool,
-    /// Its server connection.
+    /// The session's server connection.
     pub(crate) server: Option<ServerSnapshot>,
     pub(crate) pin: Option<&'static str>,
     /// Channels that it listens to through a shared listener.

@@ -171,7 +171,7 @@ async fn wait_for_position(
     };
     let _place = match node == routes.cluster.own {
         true => None,
-        // It is never closed.
+        // The semaphore is never closed.
         false => routes.waits.acquire().await.ok(),
     };
     let timeout = deadline.saturating_duration_since(Instant::now());

@@ -64,15 +64,15 @@ pub enum RouteError {
 pub enum ExclusionReason {
     /// Gossip has not seen it yet.
     Unseen,
-    /// It does not respond to heartbeats.
+    /// The member does not respond to heartbeats.
     Suspect,
-    /// It is down.
+    /// The member is down.
     Down,
-    /// It has left.
+    /// The member has left.
     Left,
-    /// Its agent is running, but its PostgreSQL server does not accept sessions.
+    /// The member's agent is running, but its PostgreSQL server does not accept sessions.
     ServerNotReady,
-    /// It has not reported its server address.
+    /// The member has not reported its server address.
     NoAddress,
     /// An operator has fenced it.
     Fenced,

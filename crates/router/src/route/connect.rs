@@ -23,13 +23,13 @@ pub(crate) enum ConnectFailure {
     Nobody(RouteError),
     /// The error from the last node that was tried.
     Connect(NodeId, ConnectError),
-    /// Its connections were all in use.
+    /// The pool's connections were all in use.
     Busy { waited: Duration, size: usize },
-    /// They were in use for the client's `statement_timeout`.
+    /// The pool's connections were in use for the client's `statement_timeout`.
     StatementTimeout,
 }
 
-/// Who needs a server connection.
+/// The kind of requester that needs a server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     /// A new client, which is refused while the agent stops.

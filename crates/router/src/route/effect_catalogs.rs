@@ -57,7 +57,7 @@ pub(crate) struct Snapshot {
     validated: Option<(Instant, u64, u64)>,
 }
 
-/// What may have happened since a validation.
+/// The changes that may have occurred since a validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
     Current,

@@ -21,15 +21,15 @@ pub(crate) struct ReadState {
     pub(crate) home: Option<NodeId>,
     /// The position of each origin that the session must see.
     pub(crate) token: VersionVector,
-    /// Its home node has reached the token.
+    /// The session's home node has reached the token.
     pub(crate) settled: bool,
-    /// It prefers another node, because its home node has just been lost.
+    /// The session prefers another node, because its home node has just been lost.
     pub(crate) leaves: bool,
-    /// It listens on its home node, and therefore stays there.
+    /// The session listens on its home node, and therefore stays there.
     pub(crate) listens: bool,
-    /// It has written, or may have, on its home node, and reads from the least loaded node.
+    /// The session has written, or may have, on its home node, and reads from the least loaded node.
     pub(crate) roams: bool,
-    /// It reads from this node and no other.
+    /// The session reads from this node and no other.
     pub(crate) only: Option<NodeId>,
     /// The new transaction reads no data, so it may start on any node and affects no position.
     pub(crate) excused: bool,

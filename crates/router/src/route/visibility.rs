@@ -38,7 +38,7 @@ pub(crate) enum PollError {
 pub(crate) fn writers(state: &ClusterState) -> Vec<NodeId> {
     let may_write = |status: MemberStatus| match status {
         MemberStatus::Active | MemberStatus::Leaving => true,
-        // Its data is still being copied, so no client is routed to it.
+        // A joining member's data is still being copied, so no client is routed to it.
         MemberStatus::Joining | MemberStatus::Removed => false,
     };
     let members = state.members.iter().filter(|(_, member)| may_write(member.status));
@@ -325,7 +325,7 @@ mod tests {
                 let known = there.map(|n| world.received(n, origin)).max().unwrap_or(0);
                 let wanted = seen.get(node(origin as u16 + 1)).0;
                 prop_assert!(wanted >= shown.min(known), "origin {origin}: {wanted} {shown} {known}");
-                // They never exceed what a responding member can relay, so the wait can end.
+                // The required positions never exceed what a responding member can relay, so the wait can end.
                 let reachable = if world.silent[home] { known } else { known.max(shown) };
                 prop_assert!(wanted <= reachable, "origin {origin}: {wanted} {reachable}");
             }

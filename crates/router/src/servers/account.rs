@@ -38,12 +38,12 @@ pub(crate) struct Account {
     /// The role or the database had a `CONNECTION LIMIT` at the last login.
     pub(crate) is_limited: Cell<bool>,
     pools: RefCell<Vec<Rc<Pool>>>,
-    /// What a new session on each node began with, as of the last login.
+    /// The initial state of a new session on each node, as of the last login.
     initial_states: RefCell<HashMap<NodeId, String>>,
     baselines: RefCell<HashMap<Parameters, Rc<Baseline>>>,
     pub(crate) clients: Cell<usize>,
     pub(crate) pooling: Cell<Pooling>,
-    /// Its pools are kept filled.
+    /// The account's pools are kept filled.
     warm: Cell<bool>,
     pub(crate) counters: Counters,
     /// An operator has paused the database: no transaction begins.

@@ -13,7 +13,7 @@ pub struct Backend {
     pub opened: Instant,
     /// The node whose server runs the backend.
     pub node: NodeId,
-    /// Its process ID.
+    /// The backend's process ID.
     pub pid: u32,
 }
 

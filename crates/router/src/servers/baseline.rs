@@ -28,7 +28,7 @@ pub(crate) struct Baseline {
     pub(crate) initial: Rc<Settings>,
     /// See [`Connection::defaults`](super::connection::Connection::defaults).
     pub(crate) defaults: Option<Rc<Settings>>,
-    /// What the server reports to such a session.
+    /// The parameters that the server reports to such a session.
     pub(crate) reported: Rc<Settings>,
     /// The NoticeResponses that the server sends at the start of such a session, unmodified.
     pub(crate) notices: Vec<u8>,

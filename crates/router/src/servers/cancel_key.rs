@@ -62,7 +62,7 @@ impl CancelKey {
         !self.is_lost.get()
     }
 
-    /// Asks the server to cancel the connection's running statement. As in PostgreSQL, the result is not reported.
+    /// Sends a cancel request for the connection's running statement. As in PostgreSQL, the result is not reported.
     ///
     /// # Errors
     /// The server is unreachable, or did not respond in time.

@@ -13,7 +13,7 @@ pub(crate) type Token = u64;
 /// A registered client.
 #[derive(Debug, Default)]
 struct Member {
-    /// Its channels; those that wait for a token are not delivered yet.
+    /// The client's channels; those that wait for a token are not delivered yet.
     channels: BTreeMap<String, Option<Token>>,
     /// At this token its delivery ends.
     until: Option<Token>,
@@ -34,7 +34,7 @@ pub(crate) struct Registry<K> {
     members: HashMap<K, Member>,
     /// The subscribers of each channel.
     by_channel: HashMap<String, BTreeSet<K>>,
-    /// What the connection listens to.
+    /// The channels that the connection listens on.
     listened: BTreeSet<String>,
 }
 

@@ -62,9 +62,9 @@ pub(crate) struct Connection {
     pub(crate) applied: Rc<Settings>,
     /// The custom parameters that its clients have created.
     pub(crate) placeholders: Names,
-    /// Whether its transactions are read-only by a setting of the router's own, which is not in `applied`.
+    /// Whether the connection's transactions are read-only by a setting of the router's own, which is not in `applied`.
     pub(crate) guarded: bool,
-    /// What it has reported (ParameterStatus).
+    /// The parameters that the server has reported (ParameterStatus).
     pub(crate) reported: Rc<Settings>,
     /// The values that it reported when it was opened, which RESET restores.
     pub(crate) reported_first: Rc<Settings>,
@@ -74,20 +74,20 @@ pub(crate) struct Connection {
     pub(crate) unnamed: Option<((u64, u64), u64)>,
     pub(crate) expected: PendingResponses,
     pub(crate) trailing_call: Option<TrailingCall>,
-    /// Its session has opened an endpoint bracket in the WAL, which the router must close.
+    /// The connection's session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
     pub(crate) routine_plans: RoutinePlans,
     /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
     pub(crate) starts_global: bool,
-    /// Its initial `default_transaction_isolation` is `serializable`.
+    /// The connection's initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
-    /// It is `repeatable read`.
+    /// The connection's initial `default_transaction_isolation` is `repeatable read`.
     pub(crate) starts_repeatable: bool,
-    /// It is `read committed`.
+    /// The connection's initial `default_transaction_isolation` is `read committed`.
     pub(crate) starts_read_committed: bool,
-    /// Its initial `client_min_messages` is `error`.
+    /// The connection's initial `client_min_messages` is `error`.
     pub(crate) starts_without_warnings: bool,
-    /// Its database had partially stored tables when it was opened.
+    /// The connection's database had partially stored tables when the connection was opened.
     pub(crate) starts_with_partial_tables: bool,
     /// The wait of one of the router's own commits was canceled.
     pub(crate) has_canceled_wait: bool,
@@ -132,7 +132,7 @@ impl Connection {
         self.cancel.address.node
     }
 
-    /// Whether it can be assigned without changes.
+    /// Whether the connection can be assigned without changes.
     pub(crate) fn is_as(&self, wanted: &Rc<Settings>, guarded: bool) -> bool {
         Rc::ptr_eq(&self.applied, wanted) && self.guarded == guarded
     }

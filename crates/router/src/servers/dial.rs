@@ -37,7 +37,7 @@ pub(crate) struct Address {
     pub(crate) node: NodeId,
     /// `host:port`.
     pub(crate) tcp: String,
-    /// Its Unix socket, if it is this agent's local server.
+    /// The server's Unix socket, if it is this agent's local server.
     pub(crate) unix: Option<PathBuf>,
 }
 

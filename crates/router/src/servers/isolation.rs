@@ -20,9 +20,9 @@ pub(crate) enum Leftover {
     None,
     /// A reset removes it.
     Resettable,
-    /// It can include a random seed, which the reset must replace too.
+    /// The state can include a random seed, which the reset must replace too.
     Seed,
-    /// It can survive a reset, so the connection never serves another client.
+    /// The state can survive a reset, so the connection never serves another client.
     Permanent,
 }
 

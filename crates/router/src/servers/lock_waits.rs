@@ -1,4 +1,4 @@
-//! Asks a server which of a pool's connections are waiting for locks.
+//! Queries a server to find which of a pool's connections are waiting for locks.
 //!
 //! The holder of a lock may need another connection before it can release the lock, so waiters must not fill the pool.
 

@@ -50,9 +50,9 @@ enum PendingResponse {
 /// How a ParseComplete or CloseComplete is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It is forwarded to the client.
+    /// The message is forwarded to the client.
     Pass,
-    /// It is dropped, because the router requested it.
+    /// The message is dropped, because the router requested it.
     Swallow,
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Default)]
 pub(crate) struct PendingResponses {
     due: VecDeque<PendingResponse>,
-    /// Those of them that prepare the unnamed statement.
+    /// The number of entries of `due` that prepare the unnamed statement.
     unnamed: usize,
     /// Requests whose end was sent.
     request: u64,
@@ -496,7 +496,7 @@ mod tests {
     #[test]
     fn a_query_after_an_error_is_skipped_until_sync() {
         for fails_before in [true, false] {
-            // Bind and Execute, a Query, a Sync, all at once.
+            // Bind and Execute, a Query, a Sync, all sent together.
             let mut expected = PendingResponses::default();
             expected.fence();
             expected.query();
@@ -568,7 +568,7 @@ mod tests {
         assert!(expected.copy_end());
         expected.sync();
         assert_eq!((lost(&mut expected), expected.cycles()), (vec![], 0));
-        // All of it sent at once.
+        // All messages are sent together.
         expected.sync();
         assert!(!expected.copy_end());
         expected.sync();

@@ -75,7 +75,7 @@ pub(crate) struct Pool {
     stalled: Notify,
 }
 
-/// What a connection is opened for.
+/// The reason for opening a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     /// A client waits for one.

@@ -25,7 +25,7 @@ struct StatementState {
     is_there: bool,
     /// The number of outstanding messages that prepare or drop it.
     due: u32,
-    /// Whether it exists once those messages are processed.
+    /// Whether the statement exists once those messages are processed.
     will_be: bool,
     /// The request that contains the last of those messages.
     request: u64,

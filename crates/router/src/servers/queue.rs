@@ -10,7 +10,7 @@ use super::connection::Connection;
 use super::isolation::Claim;
 use super::pool::CheckoutError;
 
-/// What a waiting client receives from the pool.
+/// The checkout result that a waiting client receives from the pool.
 pub(crate) type Grant = Result<Box<Connection>, CheckoutError>;
 
 /// A client that waits.

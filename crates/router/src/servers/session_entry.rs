@@ -28,9 +28,9 @@ pub(crate) enum EndRequest {
     Draining,
     /// An operator has ended it.
     Killed,
-    /// Its notifications can no longer be delivered.
+    /// The session's notifications can no longer be delivered.
     Deaf,
-    /// It may have missed notifications. It ends as soon as it is idle, because notifications are not delivered during
+    /// The session may have missed notifications. It ends once idle, because notifications are not delivered during
     /// a transaction anyway. Any other request takes precedence.
     Missed,
 }
@@ -96,15 +96,15 @@ pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
 pub(crate) const LOOK: &str = "Connect again. A transaction in progress was rolled back, unless its COMMIT had been \
      sent: in that case, check whether it took effect.";
 
-/// What a client is doing.
+/// A client's current activity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Activity {
-    /// It has no server connection and wants none.
+    /// The client has no server connection and wants none.
     Idle,
-    /// It waits for a server connection.
+    /// The client waits for a server connection.
     Waiting,
-    /// It has a server connection.
+    /// The client has a server connection.
     Active,
 }
 
@@ -113,7 +113,7 @@ pub(crate) enum Activity {
 pub(crate) struct Route {
     /// To any node that may be read from, or to the primary; never [`Endpoint::Split`].
     pub(crate) to: Endpoint,
-    /// It was classified as a read, so the server rejects writes.
+    /// The transaction was classified as a read, so the server rejects writes.
     pub(crate) guarded: bool,
 }
 
@@ -153,7 +153,7 @@ pub(crate) struct SessionEntry {
     pub(crate) former_key: OnceCell<bytes::Bytes>,
     /// Why it keeps its server connection between transactions.
     pub(crate) pin: Cell<Option<&'static str>>,
-    /// Its server connection is dedicated, and not part of a pool.
+    /// The session's server connection is dedicated, and not part of a pool.
     pub(crate) dedicated: Cell<bool>,
     /// When it last requested a server connection.
     pub(crate) asked: Cell<Option<Instant>>,
@@ -165,11 +165,11 @@ pub(crate) struct SessionEntry {
     pub(crate) is_moving: Cell<bool>,
     /// The number of its named prepared statements.
     pub(crate) prepared: Cell<usize>,
-    /// Its subscription to shared listeners, if it has ever listened.
+    /// The session's subscription to shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
     /// Cancels its global commit or its wait for the catalog of effects, while one is in progress.
     pub(crate) commit: RefCell<Option<CancellationToken>>,
-    /// Its transaction has specified a shard key, locked rows, or started a global commit.
+    /// The session's transaction has specified a shard key, locked rows, or started a global commit.
     pub(crate) uses_shard_map: Cell<bool>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
@@ -260,13 +260,13 @@ impl SessionEntry {
         self.current.borrow().as_ref().map(|key| key.address.node)
     }
 
-    /// Whether it has a transaction on a node that was chosen because it accepts writes.
+    /// Whether the session has a transaction on a node that was chosen because it accepts writes.
     pub(crate) fn is_writing_at(&self, node: NodeId) -> bool {
         self.route.get().to == Endpoint::Write && self.is_working_at(node)
     }
 
-    /// Whether it has a transaction on a node. A session that keeps its connection between transactions cannot move and
-    /// is not waited for, so it counts only during a global commit.
+    /// Whether the session has a transaction on a node. A session that keeps its connection between transactions cannot
+    /// move and is not waited for, so it counts only during a global commit.
     pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
         let is_pooled = self.pin.get().is_none() && !self.dedicated.get();
         self.activity.get() == Activity::Active

@@ -103,7 +103,7 @@ impl SharedListener {
         Ok(listener)
     }
 
-    /// Its cancel key, with the process ID of its backend.
+    /// The listener's cancel key, with the process ID of its backend.
     pub(crate) fn key(&self) -> &CancelKey {
         &self.key
     }

@@ -22,7 +22,7 @@ pub(crate) struct Subscriber {
     listener: RefCell<Option<Rc<SharedListener>>>,
     /// The undelivered notifications.
     mail: RefCell<VecDeque<Rc<[u8]>>>,
-    /// Their total size.
+    /// The total size of the undelivered notifications.
     bytes: Cell<usize>,
     bytes_max: usize,
     /// The channels could not be moved to the connection of the current transaction.

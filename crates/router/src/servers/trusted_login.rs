@@ -34,9 +34,9 @@ pub(crate) struct TrustedLogins {
 pub(super) struct Login {
     pub(super) user: String,
     pub(super) database: String,
-    /// Its OID on the local server at that time.
+    /// The role's OID on the local server at that time.
     pub(super) role_oid: u32,
-    /// Its OID on the server to connect to, if known.
+    /// The role's OID on the server to connect to, if known.
     pub(super) target_oid: Option<u32>,
 }
 

@@ -61,7 +61,7 @@ pub(crate) enum AdminCommand {
 }
 
 impl AdminCommand {
-    /// Whether it applies to a database.
+    /// Whether the command applies to a database.
     pub(crate) fn is_about(&self, database: &str) -> bool {
         let name = match self {
             Self::Pause(name)

@@ -28,7 +28,7 @@ use crate::wire::splice::Splice;
 
 /// Longer messages are forwarded without being examined.
 const EXAMINED_BYTES_MAX: usize = 64 * 1024;
-/// It replaces CommandComplete if an Execute has reached its row limit.
+/// This message replaces CommandComplete if an Execute has reached its row limit.
 const PORTAL_SUSPENDED: u8 = b's';
 
 /// The result of processing server input.
@@ -44,7 +44,7 @@ pub(crate) struct Output<'a> {
 #[error("invalid message length {0}")]
 pub(crate) struct InvalidLength(usize);
 
-/// What to do with a server message.
+/// The action to take on a server message.
 pub(crate) enum Action {
     Pass,
     Drop,

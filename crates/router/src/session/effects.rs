@@ -43,7 +43,7 @@ pub(crate) struct SessionEffects {
     unverified: Option<Box<Unverified>>,
 }
 
-/// What is known about the statement of a message.
+/// The known properties of the statement of a message.
 #[derive(Default)]
 pub(super) struct Examination {
     pub(super) traits: Flags,
@@ -61,7 +61,7 @@ struct Unverified {
     bytes: usize,
     /// An object did not exist. It may be about to arrive from another node.
     lacks_object: bool,
-    /// Their connection was lost after they had committed.
+    /// The statements' connection was lost after they had committed.
     is_deferred: bool,
 }
 

@@ -85,7 +85,7 @@ impl SequenceValues {
         }
     }
 
-    /// Asks a pool for the connection on which the values remain.
+    /// Makes a pool prefer the connection that still holds the sequence values.
     pub(super) fn prefer_own(&self, pool: &Pool) {
         if Rc::strong_count(&self.owner) > 1 {
             pool.prefer(&self.owner);

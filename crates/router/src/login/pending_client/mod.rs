@@ -183,7 +183,7 @@ impl PendingClient {
         {
             permission::wait_for_resume(&worker, &account).await?;
         }
-        // Only this node was asked about such a role, so it does not show whether its settings have changed.
+        // Only this node was queried about such a role, so it does not show whether its settings have changed.
         let cluster = &worker.routes.cluster;
         let may_be_outdated = role.is_local
             && !account.is_held()

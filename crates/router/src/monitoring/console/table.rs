@@ -112,7 +112,7 @@ fn put_field(field: Option<&str>, kind: Kind, binary: bool, out: &mut BytesMut) 
     }
 }
 
-/// The formats that a Bind asks for.
+/// The formats that a Bind message requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Formats(Vec<u16>);
 

@@ -14,11 +14,11 @@ pub(crate) struct NodeRole {
     pub(crate) verifier: Option<String>,
 }
 
-/// What has happened to a role, in ascending order of severity.
+/// A change to a role's identity, in ascending order of severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum IdentityChange {
     Unchanged,
-    /// It was dropped or renamed, or has a new OID and the same verifier, as on a reseeded node.
+    /// The role was dropped or renamed, or has a new OID and the same verifier, as on a reseeded node.
     Removed,
     /// The name belongs to a new role, whose password the account's clients have not proved.
     Replaced,

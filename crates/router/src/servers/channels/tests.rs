@@ -73,7 +73,7 @@ fn delivery_begins_and_ends_at_a_token() {
     // More channels of the same client wait for a token of their own.
     registry.join(1, &set(&["a", "b"]), 11);
     assert!(registry.delivers(1, "a") && !registry.delivers(1, "b"));
-    // They are removed as if they had never been requested.
+    // The additional channels are removed as if they had never been requested.
     registry.leave(1, Some(11));
     assert_eq!((registry.of(1), registry.count_of(1)), (set(&["a"]), 1));
     registry.end_at(1, Some(12));
@@ -93,7 +93,7 @@ struct Model {
     registry: Registry<u32>,
     /// How much of the queue the shared connection has read.
     shared_at: usize,
-    /// What the client's own connection listens to, and how much it has read.
+    /// The channels that the client's own connection listens on, and how much of the queue it has read.
     own: BTreeSet<String>,
     own_at: usize,
     /// The notifications that it has not forwarded.

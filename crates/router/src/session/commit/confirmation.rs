@@ -21,7 +21,7 @@ const CLASS: &str = "synchronous_commit";
 /// The effects of code that can set `client_min_messages` for one transaction, unseen by the router.
 const HIDDEN_SETTERS: &[Effect] = &[Effect::Unknown, Effect::SuppressesWarnings];
 
-/// What determines whether and how a session's commits are confirmed.
+/// The state that determines whether and how a session's commits are confirmed.
 #[derive(Default)]
 pub(crate) struct Confirmation {
     /// The effects of the statements since the server connection was assigned.
@@ -30,7 +30,7 @@ pub(crate) struct Confirmation {
     pub(crate) is_due: bool,
     /// The current transaction has run code that can suppress warnings.
     has_hidden_setter: bool,
-    /// It has created a cursor or a trigger that can run such code during the commit.
+    /// The current transaction has created a cursor or a trigger that can run such code during the commit.
     has_deferred_code: bool,
     /// A confirmation becomes due if the marker of the request in progress finds that the transaction has written.
     awaits_marker: bool,

@@ -32,7 +32,7 @@ const CONTROL: Flags = Flags::BEGIN.with(Flags::END);
 /// How many portals for transaction control or COPY are tracked at a time.
 const PORTALS_MAX: usize = 64;
 
-/// What the router knows about the client's transaction beyond the server's last ReadyForQuery.
+/// The router's state for the client's transaction, beyond the server's last ReadyForQuery.
 #[derive(Debug, Default)]
 pub(crate) struct MarkerState {
     /// A statement that may write was sent since the session was last idle outside a transaction block.

@@ -34,7 +34,7 @@ const CHAIN_COLUMNS: &str = without_comments!(include_str!("chain_columns.sql"))
 
 /// Why a transaction was not passed to the coordinator.
 enum NotPrepared {
-    /// It needs no vote, and is still open.
+    /// The transaction needs no vote, and is still open.
     NoVote,
     /// The ErrorResponse for the client. The transaction may still be open.
     Failed(Bytes),

@@ -173,7 +173,7 @@ struct Batch {
     tags: [u8; 8],
     count: usize,
     executes: u32,
-    /// Its first statement begins a transaction block.
+    /// The batch's first statement begins a transaction block.
     begins: bool,
     /// A statement of it ends a transaction block.
     ends: bool,
@@ -221,7 +221,7 @@ pub(crate) struct PendingCommit {
     id: Id,
     sent: Instant,
     kind: CommitKind,
-    /// Whether it is known to write, so that a missing marker proves that it did not commit.
+    /// Whether the request is known to write, so that a missing marker proves that it did not commit.
     is_proof: bool,
     /// Whether all requests in progress with it belong to the marker's transaction.
     is_all: bool,
@@ -255,7 +255,7 @@ impl PendingCommit {
         }
     }
 
-    /// Whether it was COMMIT AND CHAIN.
+    /// Whether the request was COMMIT AND CHAIN.
     pub(crate) fn chains(&self) -> bool {
         match self.kind {
             CommitKind::CommitByQuery { chains } | CommitKind::Commit { chains } => chains,
@@ -292,7 +292,7 @@ impl PendingCommit {
 /// The state of a session's requests in progress that is needed if the server connection is lost.
 #[derive(Debug, Default)]
 pub(crate) struct RequestTracker {
-    /// Its messages since the last Sync.
+    /// The session's messages since the last Sync.
     batch: Batch,
     /// The number of statements completed since the last ReadyForQuery.
     completed: u32,

@@ -129,7 +129,7 @@ impl Forwarder<'_, '_> {
             // The server then reports the row count before it commits, rather than with the commit.
             out.put_slice(b"H\0\0\0\x04");
         }
-        // Its response signals that the following messages respond to the marker.
+        // The response to this Close signals that the following messages respond to the marker.
         put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
         // Two parameters in text format, of 33 bytes and of one.
         let is_endpoint = self.context.marks_endpoint();

@@ -21,7 +21,7 @@ use crate::wire::messages::{Failure, error_field, is_canceled_wait};
 /// The state of the request in progress with respect to that warning.
 #[derive(Default)]
 pub(crate) struct CommitWarnings {
-    /// A marker has lowered `client_min_messages` for the commit: the client did not ask for warnings.
+    /// A marker has lowered `client_min_messages` for the commit: the client did not request warnings.
     are_unwanted: bool,
     /// The request is complete, and the router's own commit is in progress.
     is_confirming: bool,
@@ -124,7 +124,7 @@ impl CommitWarnings {
         self.are_unwanted = false;
     }
 
-    /// Waits for the agent, if it was asked. Returns whether it was.
+    /// Waits for the agent's response, if a request is pending. Returns whether a request was pending.
     pub(crate) fn poll_confirmation(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let Some(confirmation) = &mut self.confirmation else { return Poll::Ready(false) };
         self.is_confirmed = Some(ready!(confirmation.as_mut().poll(cx)));
@@ -132,7 +132,7 @@ impl CommitWarnings {
         Poll::Ready(true)
     }
 
-    /// Treats the commit as unconfirmed, for a caller that cannot wait. Returns whether the agent was asked.
+    /// Treats the commit as unconfirmed, for a caller that cannot wait. Returns whether a request was pending.
     pub(crate) fn abandon_confirmation(&mut self) -> bool {
         self.is_confirmed = self.confirmation.take().map(|_| false);
         self.is_confirmed.is_some()

@@ -13,7 +13,7 @@ use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
 use crate::wire::messages::{Failure, error_field, put_warning};
 
-/// What a message waits for.
+/// The condition that a message waits for.
 pub(crate) struct DatabaseWait {
     needs_admission: bool,
     commands: Box<[PendingCommand]>,
@@ -21,7 +21,7 @@ pub(crate) struct DatabaseWait {
 
 struct PendingCommand {
     command: DatabaseCommand,
-    /// Its query string has other statements, so it can have committed despite an error.
+    /// The command's query string has other statements, so it can have committed despite an error.
     is_in_script: bool,
     may_have_failed: bool,
 }
@@ -72,7 +72,7 @@ impl DatabaseState {
         self.has_waited = false;
     }
 
-    /// What a statement must wait for.
+    /// The condition that a statement must wait for.
     pub(crate) fn wait_of(
         &self,
         context: &SessionContext,

@@ -20,7 +20,7 @@ use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
 
-/// What the source of a routine contains if it may change a global object or set a sequence.
+/// Substrings, one of which a routine's source contains if it may change a global object or set a sequence.
 const CHANGES: [&str; 9] =
     ["setval", "role ", "user ", "grant ", "revoke ", "database ", "space ", "owned ", "event "];
 const GLOBAL_CHANGE: &str = "the change of a role or another global object";
@@ -56,7 +56,7 @@ struct Pending {
     changes: PolledChanges,
     /// The additional databases whose privileges or role settings a statement may have changed.
     databases: BTreeSet<String>,
-    /// Those of ALTER DATABASE, which also has forms that leave nothing to publish.
+    /// The databases named by ALTER DATABASE, which also has forms that leave nothing to publish.
     altered_databases: BTreeSet<String>,
     /// Any additional database may have been changed.
     any_database: bool,
@@ -215,7 +215,7 @@ impl Publication {
         pending.call.is_some()
     }
 
-    /// Waits for the agent, if it was asked. Returns whether it was.
+    /// Waits for the agent's response, if a request is pending. Returns whether a request was pending.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         let Some(pending) = &mut self.pending else { return Poll::Ready(false) };
         let Some(call) = &mut pending.call else { return Poll::Ready(false) };

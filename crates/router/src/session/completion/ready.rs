@@ -3,7 +3,7 @@
 /// ReadyForQuery outside a transaction.
 const READY: &[u8] = b"Z\0\0\0\x05I";
 
-/// What a ReadyForQuery waits for.
+/// A condition that a ReadyForQuery waits for.
 #[derive(Clone, Copy)]
 pub(crate) enum Hold {
     /// The consistency token, the replication of changed commit scope defaults and database commands, and the release

@@ -265,7 +265,7 @@ impl Session {
     /// Waits for a request that needs a server, and responds to those that need none.
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Termination>> {
         self.context.entry.activity.set(Activity::Idle);
-        // Its server was lost before the token was known.
+        // The session's server was lost before the token was known.
         self.completion.ready.release(Hold::Token, &mut self.client.unsent);
         match self.context.entry.told(cx) {
             Some(

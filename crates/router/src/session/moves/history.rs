@@ -26,9 +26,9 @@ pub(crate) const EFFECTS: Flags = Flags::WRITES
 
 /// Why a session cannot move.
 pub(crate) enum Obstacle {
-    /// Its transaction cannot be started again.
+    /// The session's transaction cannot be started again.
     Transaction,
-    /// Its server connection has this state.
+    /// The session's server connection has this state.
     State(&'static str),
     /// `synapsedb.route` names another node.
     Route,
@@ -36,7 +36,7 @@ pub(crate) enum Obstacle {
     Unreachable(Failure),
 }
 
-/// What the open transaction block has done so far.
+/// The history of the open transaction block.
 #[derive(Default)]
 pub(crate) struct History {
     /// The statements that start it again; empty if its start is unknown.

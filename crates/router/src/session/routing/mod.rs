@@ -60,7 +60,7 @@ impl Routing {
         }
     }
 
-    /// Forgets the session's last node if the next transaction will wait for all owners anyway.
+    /// Clears the session's last node if the next transaction will wait for all owners anyway.
     pub(super) fn leave_home(&mut self, context: &SessionContext, shards: &ShardState) {
         if shards.is_distributed()
             && !self.has_own_consistency

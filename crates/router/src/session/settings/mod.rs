@@ -77,7 +77,7 @@ impl ClientSettings {
         self.parse_state.set_settings(&worker.statements, &self.wanted);
     }
 
-    /// What the statements may have done since the server connection was checked out or last inspected.
+    /// The possible effects of the statements run since the server connection was checked out or last inspected.
     pub(super) fn traits(&self) -> Flags {
         self.traits
     }

@@ -24,7 +24,7 @@ pub(crate) struct ParseState {
     session: Rc<ParseContext>,
     /// The changes of the current transaction.
     local: Option<LocalChange>,
-    /// They may affect how literals are read.
+    /// The transaction's changes may affect how literals are read.
     changes_literals: bool,
     /// The values of the parameters that a context omits.
     initial: Rc<Settings>,
@@ -177,7 +177,7 @@ impl ParseState {
         }
         match (self.current(Some(server)), &statement.meaning) {
             (Some(now), Some(then)) => Rc::ptr_eq(now, then),
-            // It keeps its meaning on a server that has it.
+            // The statement keeps its meaning on a server where it is already prepared.
             (None, _) => server.prepared.is_known(statement.id),
             (Some(_), None) => false,
         }

@@ -25,7 +25,7 @@ use crate::session::upstream::{Forwarder, Step};
 #[derive(Default)]
 pub(crate) struct Placeholders {
     pub(crate) names: Rc<Names>,
-    /// Further ones that statements may have created. The server is asked before the connection is released.
+    /// Further parameters that statements may have created. The server is queried before the connection is released.
     pending: Names,
     /// Names that have turned out to belong to extensions.
     listed: Names,
@@ -217,7 +217,7 @@ impl Placeholders {
         self.awaits_sync &= !is_last;
     }
 
-    /// The server cannot tell that these statements have not run, because the parameters exist anyway.
+    /// The server cannot show that these statements have not run, because the parameters exist anyway.
     fn forget_unconfirmed(&mut self) {
         for setter in self.unconfirmed.drain(..) {
             self.pending.remove(&setter.name);

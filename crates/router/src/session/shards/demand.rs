@@ -14,7 +14,7 @@ use super::cache::StatementCache;
 use super::row_locks::{Events, FOR_UPDATE};
 use super::statement::{Command, Kind, Statement};
 
-/// What some statements require.
+/// The requirements of a group of statements.
 #[derive(Default)]
 pub(crate) struct Demand {
     /// One of them takes a snapshot.
@@ -25,9 +25,9 @@ pub(crate) struct Demand {
     pub(crate) shard: Option<(Shard, u64)>,
     /// That digest for the first statement.
     pub(crate) digest: Option<u64>,
-    /// They are correct only on the primary.
+    /// The statements are correct only on the primary.
     pub(crate) needs_primary: bool,
-    /// They use the time at which the transaction started.
+    /// The statements use the time at which the transaction started.
     pub(crate) uses_start_time: bool,
     /// The rows that they lock, as elements of the argument of `synapsedb.locked_tables()`.
     pub(crate) row_locks: BTreeSet<String>,
@@ -35,18 +35,18 @@ pub(crate) struct Demand {
     pub(crate) conflict_locks: Vec<String>,
     /// If present, receives the same for the rows that they can change or lock, each with the mode of its lock.
     pub(crate) ranges: Option<Vec<(String, u8)>>,
-    /// They can lock any row or table.
+    /// The statements can lock any row or table.
     pub(crate) locks_any: bool,
-    /// They lock an undistributed table against writes.
+    /// The statements lock an undistributed table against writes.
     pub(crate) locks_table: bool,
     pub(super) events: Events,
     /// Whether the transaction is certain to keep its first snapshot, if they affect that.
     pub(crate) keeps_snapshot: Option<bool>,
     /// A distributed table that they lock.
     pub(crate) table_lock: Option<String>,
-    /// They can make deferred constraints immediate.
+    /// The statements can make deferred constraints immediate.
     pub(crate) sets_constraints: bool,
-    /// They call a routine that ends transactions.
+    /// The statements call a routine that ends transactions.
     pub(crate) commits: bool,
     /// The value of `synapsedb.shard_key` after them.
     pub(crate) key: Option<Vec<u8>>,

@@ -69,7 +69,7 @@ impl ShardState {
 }
 
 impl Forwarder<'_, '_> {
-    /// What the request that starts here does, if it is shard-local.
+    /// The data access of the request that starts here, if the request is shard-local.
     pub(super) fn local_access(&mut self, catalog: &Catalog) -> Option<LocalAccess> {
         let level = self.settings.wanted().get("default_transaction_isolation");
         self.shards.keeps_snapshots = !level.map_or(self.server.starts_read_committed, |level| {

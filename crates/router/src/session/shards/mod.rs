@@ -59,31 +59,31 @@ pub(crate) struct ShardState {
     pub(super) violations: Repetitions,
     prepared: prepared::PreparedTexts,
     channels: BTreeSet<Arc<str>>,
-    /// It may have created a temporary object, which can hide or read a partially stored table.
+    /// The session may have created a temporary object, which can hide or read a partially stored table.
     has_temporary: bool,
-    /// Its default isolation level was last seen to be other than `READ COMMITTED`.
+    /// The session's default isolation level was last seen to be other than `READ COMMITTED`.
     keeps_snapshots: bool,
 }
 
-/// What is known about the current transaction.
+/// The known state of the current transaction.
 #[derive(Default)]
 struct Transaction {
-    /// Its node has caught up for the current request, or for its snapshot if it keeps that.
+    /// The transaction's node has caught up for the current request, or for its snapshot if it keeps that.
     has_caught_up: bool,
-    /// Its node has caught up at least once.
+    /// The transaction's node has caught up at least once.
     has_round: bool,
     /// When it started without waiting for the other owners. Its commit must follow the commits before that time.
     deferred: Option<Instant>,
-    /// It has written before its node had caught up.
+    /// The transaction has written before its node had caught up.
     owes_wait: bool,
-    /// It may have chosen another isolation level than `READ COMMITTED`.
+    /// The transaction may have chosen an isolation level other than `READ COMMITTED`.
     may_keep_snapshot: bool,
-    /// Whether it is certain to keep its first snapshot, once that is known.
+    /// Whether the transaction is certain to keep its first snapshot, once that is known.
     keeps_snapshot: Option<bool>,
-    /// It has run a statement that takes a snapshot.
+    /// The transaction has run a statement that takes a snapshot.
     has_snapshot: bool,
     visit: Visit,
-    /// It stays on its node.
+    /// The transaction stays on its node.
     is_bound: bool,
     imports_snapshot: bool,
     /// The digest of the statement that chose its node.
@@ -92,9 +92,9 @@ struct Transaction {
     key: Option<Vec<u8>>,
     /// The rows that it locks while an agent of an earlier release is a member. They are written before the commit.
     claimed_rows: BTreeSet<String>,
-    /// Its computed SQL may have locked a distributed table.
+    /// The transaction's computed SQL may have locked a distributed table.
     may_lock_tables: bool,
-    /// It may have locked any table against writes.
+    /// The transaction may have locked any table against writes.
     records_table_locks: bool,
     /// One of its statements names `setval`.
     sets_sequence: bool,
@@ -103,7 +103,7 @@ struct Transaction {
     remote: remote::Remote,
 }
 
-/// What has been done for the client's current message, which may be processed several times.
+/// The processing state of the client's current message, which may be processed several times.
 #[derive(Default)]
 struct Message {
     stage: Stage,
@@ -126,11 +126,11 @@ enum Stage {
     Recorded,
 }
 
-/// What a message waits for.
+/// The condition that a message waits for.
 pub(crate) enum ShardWait {
     /// A move to the owner of this shard, or else to the primary, after which the message is examined again.
     Move(Option<Shard>),
-    /// Its node to catch up with all owners.
+    /// The transaction's node catching up with all owners.
     Owners,
     /// The end of a move of shards, after which the message is examined again.
     ShardMove,
