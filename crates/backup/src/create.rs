@@ -35,7 +35,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 /// The body of [`TAKE`] for [`Trigger::Automatic`].
 const AUTOMATIC: &[u8] = b"automatic";
 
-/// What started a backup.
+/// The event that started a backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Trigger {
     Request,

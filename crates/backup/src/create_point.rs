@@ -58,7 +58,7 @@ pub(super) async fn write_label(
             }
         }
     }
-    // Its own commits are in its WAL, and before the point.
+    // This node's own commits are in its WAL, and before the point.
     target.remove(me);
     catch_up(context, &target).await.context("this node has not caught up with its peers")?;
     let client = client::connect(&context.postgres.local().named("synapsedb backup")).await?;

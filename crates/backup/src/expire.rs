@@ -106,7 +106,7 @@ pub(super) async fn clear_unfinished(
     ids: impl Iterator<Item = &String>,
 ) -> Result<()> {
     for id in ids {
-        // It may have been completed since it was listed.
+        // The backup may have been completed since it was listed.
         if record::find(store, id).await?.is_none() {
             tracing::info!(id, "removing the files of an interrupted backup");
             clear(store, id).await?;

@@ -42,7 +42,7 @@ pub(super) async fn put_new(
 /// Refuses a target at which the node contained orphans.
 ///
 /// # Errors
-/// It did, or the store does not respond.
+/// The node contained orphans at the target, or the store does not respond.
 pub async fn check(store: &Store, life: NodeIncarnation, target: &Target) -> Result<()> {
     let follows = |(lsn, time): WalPoint| match target {
         Target::Position(at) => *at > lsn,

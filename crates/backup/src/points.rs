@@ -20,7 +20,7 @@ pub const OWN: &str = "auto-";
 /// A restore point.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Point {
-    /// Its name.
+    /// The restore point's name.
     pub name: String,
     /// Everything that any node had committed by this time precedes the restore point.
     pub at: OffsetDateTime,

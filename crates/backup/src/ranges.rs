@@ -16,10 +16,10 @@ use super::wal::{self, ContiguousWal, Piece};
 /// A period, in whole milliseconds. Both ends belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TimeRange {
-    /// Its start.
+    /// The start of the period.
     #[serde(with = "time::serde::rfc3339")]
     pub from: OffsetDateTime,
-    /// Its end.
+    /// The end of the period.
     #[serde(with = "time::serde::rfc3339")]
     pub to: OffsetDateTime,
 }
@@ -32,7 +32,7 @@ impl std::fmt::Display for TimeRange {
     }
 }
 
-/// What a store can recover to.
+/// The recovery targets that a backup store covers.
 #[derive(Debug, Default, Serialize)]
 pub struct Coverage {
     /// The valid recovery target times, oldest first.

@@ -79,7 +79,7 @@ pub struct NodeCopy {
     pub point_lsn: Lsn,
     /// The WAL segment size.
     pub segment_bytes: u64,
-    /// Its parts.
+    /// The parts of the copy.
     pub parts: Vec<Part>,
 }
 
@@ -113,7 +113,7 @@ pub enum Content {
 }
 
 impl Part {
-    /// Whether it holds [`Content::Rows`].
+    /// Whether the part holds [`Content::Rows`].
     pub fn has_rows(&self) -> bool {
         matches!(self.content, Content::Rows(_))
     }

@@ -1,4 +1,4 @@
-//! What a node knows about the backups of the cluster, and the status and warnings that follow from it.
+//! A node's view of the cluster's backups, and the status and warnings that follow from it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ pub(super) struct RunningBackup {
     pub(super) body: RunningBody,
     pub(super) begun_at: OffsetDateTime,
     pub(super) cancel: Shutdown,
-    /// Whether it can satisfy a request for a backup: it was started automatically and has no restore point yet.
+    /// Whether this backup can satisfy a backup request: it was started automatically and has no restore point yet.
     pub(super) is_joinable: bool,
 }
 
@@ -68,7 +68,7 @@ impl From<&Record> for NewestBackup {
     }
 }
 
-/// What a node reports to its peers.
+/// The backup status that a node reports to its peers.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeReport {

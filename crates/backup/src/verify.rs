@@ -39,7 +39,7 @@ type FileChecksum = (u64, String);
 pub struct VerificationSummary {
     /// The number of server files.
     pub files: usize,
-    /// Their total size.
+    /// The total size of the server files.
     pub bytes: u64,
     /// The amount of WAL.
     pub wal_bytes: u64,

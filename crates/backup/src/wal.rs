@@ -33,7 +33,7 @@ pub struct Piece {
     pub start: Lsn,
     /// The WAL position at which it ends.
     pub end: Lsn,
-    /// Its size in the backup store.
+    /// The piece's size in the backup store.
     pub stored_bytes: u64,
 }
 

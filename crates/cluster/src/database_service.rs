@@ -17,13 +17,13 @@ use crate::transaction_service::TransactionService;
 /// Whether a client may run statements in a database other than the main database.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
-    /// Its commits wait for their durability class.
+    /// The database's commits wait for their durability class.
     Replicated,
-    /// It is not meant to be replicated.
+    /// The database is not meant to be replicated.
     Local,
-    /// Its replication has not been set up, for this reason. Its commits would not wait for other nodes.
+    /// The database's replication has not been set up, for this reason. Its commits would not wait for other nodes.
     Unreplicated(String),
-    /// Its replication cannot be resumed because of this limit.
+    /// The database's replication cannot be resumed because of this limit.
     Full(String),
 }
 
@@ -58,7 +58,7 @@ pub trait DatabaseService: Send + Sync {
 
 /// One additional database. The queries of [`ReplicationService`] resume its replication if necessary.
 pub trait AdditionalDatabase: ReplicationService {
-    /// Its identifier.
+    /// The database's identifier.
     fn id(&self) -> DatabaseId;
 
     /// Records that a client may write. Returns whether the client should wait for [`DatabaseService::admit`] first.

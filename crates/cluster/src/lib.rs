@@ -1,4 +1,4 @@
-//! What every component of the agent builds on: mutual TLS, connections to peers, gossip, Raft, the local PostgreSQL
+//! The foundation of every agent component: mutual TLS, connections to peers, gossip, Raft, the local PostgreSQL
 //! server and the HTTP listeners.
 //!
 //! A component is a module or a crate with the same structure: its root file (purpose, where it runs, its invariant;

@@ -52,7 +52,7 @@ pub struct LockRequest {
     pub ranges: Vec<RowRange>,
     /// The rows, in the order in which they are locked.
     pub rows: Vec<RowLock>,
-    /// What the statement could see. Without it, only the rows' digests are compared.
+    /// The commits that the statement could see. If absent, only the rows' digests are compared.
     pub view: Option<StatementView>,
 }
 

@@ -24,7 +24,7 @@ pub struct MaintenanceCommand {
     pub tag: String,
     /// The statement.
     pub sql: String,
-    /// It is REINDEX CONCURRENTLY.
+    /// Whether the statement is REINDEX CONCURRENTLY.
     pub is_concurrent: bool,
     /// The session user.
     pub session_user: String,

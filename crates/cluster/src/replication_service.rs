@@ -12,7 +12,7 @@ use synapsedb_core::version::VersionVector;
 
 use crate::peers::CallError;
 
-/// What the router needs from replication. The methods may be called from any thread and any executor.
+/// The router's interface to replication. The methods may be called from any thread and any executor.
 pub trait ReplicationService: Send + Sync {
     /// Returns the position of a member as of some time after this call.
     fn position_of(
@@ -29,7 +29,7 @@ pub trait ReplicationService: Send + Sync {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<(), PositionError>>;
 
-    /// Asks the agent of `node` for the outcome of a transaction whose COMMIT was interrupted.
+    /// Queries the agent of `node` for the outcome of a transaction whose COMMIT was interrupted.
     fn outcome<'a>(
         &'a self,
         node: NodeId,
@@ -91,7 +91,7 @@ impl PolledChanges {
 /// The replication position of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// Its WAL has been read up to here.
+    /// The position up to which the node's WAL has been read.
     pub read: Lsn,
     /// The last of its own transactions that had committed by then.
     pub published: Lsn,
@@ -112,16 +112,16 @@ pub enum PositionError {
     /// A message between the agents is malformed.
     #[error("invalid message: {0}")]
     Message(#[from] serde_json::Error),
-    /// Its server reported an error or did not respond.
+    /// The node's server reported an error or did not respond.
     #[error("{0:#}")]
     Server(anyhow::Error),
-    /// Its agent is stopping.
+    /// The node's agent is stopping.
     #[error("the agent is stopping")]
     Stopping,
     /// The target names a transaction of the node itself that it has not committed.
     #[error("it has not committed a transaction at {0} in its own WAL")]
     NotCommitted(Lsn),
-    /// It has not applied an origin up to the target.
+    /// The node has not applied an origin up to the target.
     #[error("it has applied node {origin} up to {applied}, not up to {target}")]
     NotApplied {
         /// The origin.
@@ -131,7 +131,7 @@ pub enum PositionError {
         /// The transaction of the origin that the target requires.
         target: Lsn,
     },
-    /// Its own commits are not visible to its readers yet.
+    /// The node's own commits are not visible to its readers yet.
     #[error("its own commits up to {0} are not visible yet")]
     NotVisible(Lsn),
 }

@@ -14,7 +14,7 @@ use synapsedb_core::shard::schema::Schema;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::sql::effects;
 
-/// What the router needs in a database with distributed tables. The methods may be called from any executor.
+/// The router's interface to a database with distributed tables. The methods may be called from any executor.
 pub trait ShardService: Send + Sync {
     /// The catalog, if tables are distributed. It may lack the latest DDL.
     fn catalog(&self, database: DatabaseId) -> Option<Arc<Catalog>>;
@@ -69,7 +69,7 @@ pub struct Round {
     pub seen: Option<VersionVector>,
 }
 
-/// What a ticket is for.
+/// The parameters of a request for a ticket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TicketRequest {
     /// The process ID of the backend.
@@ -112,9 +112,9 @@ pub struct Catalog {
 pub struct Key {
     /// The column.
     pub column: String,
-    /// Its position among the table's columns, counted from 0.
+    /// The column's position among the table's columns, counted from 0.
     pub position: usize,
-    /// Its type.
+    /// The column's type.
     pub r#type: KeyType,
     /// Whether reading the rows of one key involves no other rows.
     #[serde(default)]

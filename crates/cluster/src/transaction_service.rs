@@ -57,7 +57,7 @@ pub struct CommitRequest {
     pub votes: Votes,
     /// The process ID of the backend that prepared it.
     pub pid: u32,
-    /// Its lock sessions, and the version of the shard map by which their nodes were chosen.
+    /// The transaction's lock sessions, and the version of the shard map by which their nodes were chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locks: Option<(LockSessions, u64)>,
 }
@@ -72,7 +72,7 @@ pub struct CommitFailure {
     pub message: String,
     /// The cause.
     pub detail: Option<String>,
-    /// What the user can do.
+    /// The suggested action for the user.
     pub hint: Option<String>,
     /// The constraint that a replica has found violated.
     pub violation: Option<Box<Violation>>,
@@ -96,11 +96,11 @@ pub struct Violation {
 pub struct BranchReport {
     /// The transaction.
     pub gid: Gid,
-    /// What the node is doing with it.
+    /// The node's current activity for the transaction.
     pub activity: BranchActivity,
 }
 
-/// What a node is doing with a global transaction.
+/// A node's current activity for a global transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "state")]
 pub enum BranchActivity {

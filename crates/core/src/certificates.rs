@@ -18,19 +18,19 @@ pub struct Rotation {
     pub phase: Phase,
 }
 
-/// What each member does in one phase of a rotation.
+/// One phase of a CA rotation, which each member performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// It stores the key of the new CA, and trusts both CAs.
+    /// The member stores the key of the new CA, and trusts both CAs.
     Trust,
-    /// It replaces its private key and certificate.
+    /// The member replaces its private key and certificate.
     Reissue,
-    /// It stops trusting the old CA, and deletes that CA's key.
+    /// The member stops trusting the old CA, and deletes that CA's key.
     Retire,
 }
 
-/// What a node reports about its certificates. CAs are identified by their SHA-256 fingerprints.
+/// The certificate status that a node reports. CAs are identified by their SHA-256 fingerprints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateStatus {

@@ -7,7 +7,7 @@
 pub struct Column {
     /// The column name. Columns are matched between nodes by name, never by position.
     pub name: String,
-    /// Whether it is part of the replica identity.
+    /// Whether the column is part of the replica identity.
     pub in_key: bool,
     /// The type's OID on the origin (user-defined types have other OIDs elsewhere).
     pub type_oid: u32,
@@ -37,7 +37,7 @@ pub struct Relation {
     pub schema: String,
     /// The table.
     pub name: String,
-    /// What identifies a row.
+    /// The replica identity, which identifies a row.
     pub identity: ReplicaIdentity,
     /// The columns, in the order of the tuples.
     pub columns: Vec<Column>,
@@ -90,7 +90,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// What happened to the rows of one relation.
+/// A change to the rows of one relation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     /// A row was inserted.
@@ -118,7 +118,7 @@ pub enum Change<'a> {
     },
     /// Tables were truncated together.
     Truncate {
-        /// Their OIDs on the origin.
+        /// The tables' OIDs on the origin.
         relations: Vec<u32>,
         /// `TRUNCATE … CASCADE` (the tables it reached are listed).
         cascade: bool,

@@ -20,7 +20,7 @@ const EPOCH_BITS: u32 = 18;
 /// The latest grant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlLock {
-    /// The node that keeps the lock until another one asks for it.
+    /// The node that keeps the lock until another node requests it.
     pub holder: Option<NodeId>,
     /// Grows by one with every grant.
     pub epoch: Epoch,
@@ -45,17 +45,17 @@ impl DdlLock {
 /// A node's progress in acquiring the lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Progress {
-    /// It does not want the lock, or waits for the holder's transactions.
+    /// The node does not want the lock, or waits for the holder's transactions.
     #[default]
     Waiting,
-    /// It waits for the responses of a majority.
+    /// The node waits for the responses of a majority.
     NeedsMajority {
         /// When the wait started.
         since_ms: u64,
     },
-    /// It has the grant, and applies earlier DDL.
+    /// The node has the grant, and applies earlier DDL.
     CatchingUp,
-    /// It has caught up and has a lease.
+    /// The node has caught up and has a lease.
     Held {
         /// The grant.
         epoch: Epoch,

@@ -22,29 +22,29 @@ pub struct TransactionPoint<'a> {
     pub vector: &'a VersionVector,
 }
 
-/// What to do with a transaction now.
+/// The action to take on a transaction now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
     /// Apply it.
     Deliver,
-    /// It depends on a transaction that has not been applied here.
+    /// The transaction depends on a transaction that has not been applied here.
     AwaitOrigin {
         /// The origin of the missing transaction.
         origin: NodeId,
         /// The commit LSN that must have been applied.
         lsn: Lsn,
     },
-    /// Its commit time is ahead of the local clock, within the allowed skew.
+    /// The transaction's commit time is ahead of the local clock, within the allowed skew.
     AwaitClock {
         /// Microseconds until the clock reaches it.
         us: i64,
     },
-    /// Its commit time is ahead of the local clock by more than the allowed skew: one of the two clocks is wrong.
+    /// The commit time is ahead of the local clock by more than the allowed skew: one of the two clocks is wrong.
     ClockSkew {
         /// Microseconds by which it is ahead.
         us: i64,
     },
-    /// It has already been applied.
+    /// The transaction has already been applied.
     AlreadyApplied,
 }
 

@@ -26,7 +26,7 @@ pub struct Fingerprint {
 /// An object that is not the same on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Its type and qualified name.
+    /// The object's type and qualified name.
     pub object: String,
     /// The hash of its definition on each node; `None` if the node does not have the object.
     pub hashes: BTreeMap<NodeId, Option<i64>>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::lsn::Lsn;
 
-/// What a commit waits for.
+/// The durability class, which determines what a commit waits for.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

@@ -34,13 +34,13 @@ pub struct Timing {
 /// The state of a member that receives a pre-vote request.
 #[derive(Clone, Copy, Debug)]
 pub struct Voter {
-    /// It is the leader and sends heartbeats.
+    /// Whether the member is the leader and sends heartbeats.
     pub is_leading: bool,
-    /// Its last vote went to a candidate that became the leader.
+    /// Whether the member's last vote went to a candidate that became the leader.
     pub had_leader: bool,
     /// The time since it last accepted a leader's message or voted.
     pub silence_ms: u64,
-    /// Its log is more recent than the candidate's.
+    /// Whether the member's log is more recent than the candidate's.
     pub has_newer_log: bool,
 }
 
@@ -83,7 +83,7 @@ impl Timing {
         self.election_max_ms + 2 * self.network_delay_ms + 4 * self.write_delay_ms
     }
 
-    /// What the delays add to a follower's proposal: forwarding, a call in progress, replication and the commit notice.
+    /// The added delay of a follower's proposal: forwarding, a call in progress, replication and the commit notice.
     pub fn commit_delay_ms(self) -> u64 {
         4 * self.network_delay_ms + 6 * self.write_delay_ms
     }

@@ -67,13 +67,13 @@ pub struct NodeFacts {
     pub reachable: bool,
     /// The state of its agent according to gossip.
     pub agent: Agent,
-    /// Whether its PostgreSQL server accepts sessions, and its clock was not set back.
+    /// Whether the node's PostgreSQL server accepts sessions, and its clock was not set back.
     pub takes_writes: bool,
-    /// Whether its own agent has detected a server or disk failure.
+    /// Whether the node's own agent has detected a server or disk failure.
     pub has_failed: bool,
     /// Whether one of its disks is nearly full.
     pub short_of_space: bool,
-    /// Its greatest replication lag in any database.
+    /// The node's greatest replication lag in any database.
     pub lag_ms: u64,
     /// The sync times of its disks; `None` after an I/O error, or if the cluster may include older agents.
     pub disk: Option<SyncTimes>,
@@ -96,7 +96,7 @@ pub struct Facts<'a> {
     pub now_ms: u64,
 }
 
-/// What to do about the primary.
+/// The decision about the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Keep the current primary.

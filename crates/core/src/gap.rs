@@ -19,11 +19,11 @@ pub struct Gap {
     pub is_serving: bool,
 }
 
-/// What an incomplete node does if it must take over because no complete node can.
+/// The behavior of an incomplete node if it must take over because no complete node can.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IncompletePolicy {
-    /// It serves the database, with a warning.
+    /// The node serves the database, with a warning.
     #[default]
     Serve,
     /// The endpoints reject the database until the gap is closed.
@@ -89,7 +89,7 @@ impl Gaps {
     }
 }
 
-/// What a node knows about its copy of a table.
+/// The facts that a node knows about its copy of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableFacts {
     /// Whether the node replicates, and contains no orphans.

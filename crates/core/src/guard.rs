@@ -16,9 +16,9 @@ const BACKDATED: Timestamp = Timestamp(86_400_000_000);
 /// Identifies a transaction, so that two diverging histories of one origin can be distinguished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitFingerprint {
-    /// Its commit LSN at its origin.
+    /// The transaction's commit LSN at its origin.
     pub commit_lsn: Lsn,
-    /// Its commit timestamp and transaction ID at the origin, if known.
+    /// The transaction's commit timestamp and transaction ID at the origin, if known.
     pub content: Option<(Timestamp, u32)>,
 }
 

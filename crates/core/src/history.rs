@@ -54,13 +54,13 @@ pub struct Digest(pub u128);
 /// A transaction of an origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// Its commit LSN.
+    /// The transaction's commit LSN.
     pub lsn: Lsn,
     /// When it committed.
     pub time: Timestamp,
-    /// Its transaction id at its origin.
+    /// The transaction ID at the origin.
     pub xid: u32,
-    /// Whether it was applied outside a group (see [`crate::group`]), so that only its own rows carry its timestamp.
+    /// Whether the commit was applied outside a group (see [`crate::group`]), so only its own rows carry its timestamp.
     pub alone: bool,
 }
 
@@ -74,7 +74,7 @@ pub struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Whether it had seen the write `other`.
+    /// Whether this writer had seen the write `other`.
     pub fn has_seen(&self, other: &RowVersion) -> bool {
         other.origin == self.version.origin || self.vector.includes(other.origin, other.lsn)
     }

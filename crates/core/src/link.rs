@@ -32,7 +32,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// `None` asks for another round, before which the link must deliver all changes that this round has seen.
+    /// `None` requests another round, before which the link must deliver all changes that this round has seen.
     pub fn round(&mut self, one: &Checksums, other: &Checksums) -> Option<Verdict> {
         if self.rounds == 0 {
             self.suspects =

@@ -77,7 +77,7 @@ impl From<Id> for String {
     }
 }
 
-/// What a commit had to wait for before it was acknowledged to the client.
+/// The durability that a commit had to wait for before it was acknowledged to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CommitDurability {
@@ -100,9 +100,9 @@ impl CommitDurability {
 /// A transaction whose commit marker was read, which proves that it committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedCommit {
-    /// What the commit had to wait for.
+    /// The durability that the commit had to wait for.
     pub promise: CommitDurability,
-    /// Its commit LSN at its origin.
+    /// The transaction's commit LSN at its origin.
     pub lsn: Lsn,
 }
 

@@ -67,7 +67,7 @@ pub struct TablePolicy {
 )]
 pub struct InvalidPolicy(pub String);
 
-/// What a write did to its row. A change of the primary key is a delete of the old row and an insert of the new one.
+/// A write's effect on its row. A change of the primary key is a delete of the old row and an insert of the new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Effect {
     /// The row was inserted: every column counts as changed.
@@ -85,7 +85,7 @@ pub struct Write<'a> {
     pub version: RowVersion,
     /// The node on which the transaction ran. That is the origin of `version`, unless a substitute has published it.
     pub ran_on: NodeId,
-    /// What the writer had seen of the other nodes.
+    /// The transactions of other nodes that the writer had seen.
     pub seen: &'a VersionVector,
     /// The kind of write.
     pub effect: Effect,

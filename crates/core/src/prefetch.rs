@@ -16,7 +16,7 @@ const FRAMES_IN_FLIGHT: u64 = 32;
 /// The commit LSN of a transaction, and the number of one of its frames.
 pub type FramePosition = (Lsn, u64);
 
-/// What the sessions of one origin were doing.
+/// A sample of the activity of one origin's sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadSample {
     /// No session was reading a page.

@@ -20,7 +20,7 @@ pub struct VerifiedProgress {
     pub has_timestamp: bool,
 }
 
-/// What is known about one origin without a search.
+/// The evidence that is available about one origin without a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Evidence {
     /// Absent for the origin of a copied node, and after an upgrade from PostgreSQL 15 or an earlier release.

@@ -4,7 +4,7 @@
 //! is therefore unready only while a majority of the members is up to date without it. Neither one failed peer nor
 //! cluster-wide lag can satisfy that condition on every node.
 
-/// What a node knows about one other active member.
+/// A node's view of one other active member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The age of the peer's newest probe row on this node; `None` if no probe row has arrived.

@@ -22,7 +22,7 @@ pub(super) struct DdlState {
     created_ahead: Vec<(String, String)>,
     /// The tables of the statements that have been reached. A name can be used again after a rename or a drop.
     created: Vec<(String, String)>,
-    /// Whether it is the initial copy of a database that this node has cloned from its own template.
+    /// Whether the transaction is the initial copy of a database that this node has cloned from its own template.
     is_cloned: bool,
 }
 

@@ -33,7 +33,7 @@ struct DroppedColumn {
     seen: bool,
 }
 
-/// What an apply worker knows about the local tables in addition to their definitions.
+/// An apply worker's metadata about the local tables, in addition to their definitions.
 pub(crate) struct Catalog {
     check: VersionCheck,
     ddl: DdlState,

@@ -34,7 +34,7 @@ pub(crate) struct LocalColumn {
     pub(crate) uses_settings: bool,
     /// The column's value, as text, in rows that predate the column.
     pub(crate) missing: Option<String>,
-    /// It is null in those rows, although it may have a default by now.
+    /// Whether the column is null in the rows that predate it, although it may have a default by now.
     pub(crate) is_initially_null: bool,
 }
 
@@ -80,10 +80,10 @@ pub(crate) struct LocalTable {
     pub(crate) expressions: Expressions,
 }
 
-/// What the expressions of a table need in order to have the same results as on the origin.
+/// The conditions that a table's expressions need in order to have the same results as on the origin.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct Expressions {
-    /// Whether they can depend on the writer's settings.
+    /// Whether the expressions can depend on the writer's settings.
     pub(crate) uses_settings: bool,
     /// Whether a check can reject a row that the origin has accepted.
     pub(crate) has_skippable_checks: bool,

@@ -48,7 +48,7 @@ impl Element {
         }
     }
 
-    /// Its name in SQL.
+    /// The type's name in SQL.
     pub(crate) fn sql(self) -> &'static str {
         match self {
             Self::Text => "text",
@@ -68,7 +68,7 @@ impl Element {
         }
     }
 
-    /// Its OID, the same on every server.
+    /// The type's OID, the same on every server.
     pub(super) fn oid(self) -> u32 {
         match self {
             Self::Text => 25,

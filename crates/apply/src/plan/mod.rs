@@ -40,7 +40,7 @@ use version_check::VersionCheck;
 
 /// The statements for one relation as one origin describes it.
 pub(crate) struct Plan {
-    /// Its index in the [`cache`].
+    /// The plan's index in the [`cache`].
     pub(crate) number: usize,
     pub(crate) schema: String,
     pub(crate) name: String,
@@ -61,9 +61,9 @@ pub(crate) struct Plan {
     pub(crate) exact: Option<Box<Self>>,
     pub(crate) is_partitioned: bool,
     access: Access,
-    /// Whether its functions need its schema and `public` in the `search_path`.
+    /// Whether the table's functions need its schema and `public` in the `search_path`.
     pub(crate) searches_schema: bool,
-    /// Whether its statements run without the checks that can reject a row which the origin has accepted.
+    /// Whether the plan's statements run without the checks that can reject a row which the origin has accepted.
     pub(crate) skips_checks: bool,
     pub(crate) expressions: Expressions,
     /// The settings of the current rows' writer, if the table uses them.

@@ -48,7 +48,7 @@ impl Drop for RunningGroup {
     }
 }
 
-/// What [`WorkerPool::next_event`] has waited for.
+/// The event that [`WorkerPool::next_event`] has waited for.
 pub(crate) enum PoolEvent {
     Committed { last: Lsn, transactions: u64 },
     ClosedIdle,

@@ -128,7 +128,7 @@ impl RunWriter {
                 Err(declined) => return Ok(declined),
             };
             let is_likely_alone = match procedure.shape.form {
-                // User code is slow enough that the worker may never see two transactions at once.
+                // User code is slow enough that the worker may never see two transactions at the same time.
                 ProcedureForm::AsOwner => self.mode.skips_owner_run(),
                 ProcedureForm::Each | ProcedureForm::Together => is_idle(pipeline)?,
             };

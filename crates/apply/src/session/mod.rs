@@ -131,7 +131,7 @@ struct NamedStatement {
     is_intact: bool,
 }
 
-/// What is known about code of ordinary roles in the session.
+/// The session's state regarding the code of ordinary roles.
 #[derive(Default)]
 struct OwnerCode {
     /// A statement that runs such code is in flight. If it fails, the server has not checked whether the code has
@@ -145,7 +145,7 @@ struct OwnerCode {
 
 /// The result of a statement.
 pub(crate) struct StatementResult {
-    /// Its rows, in text form unless [`ApplySession::request_binary_results`] was called.
+    /// The returned rows, in text form unless [`ApplySession::request_binary_results`] was called.
     pub(crate) rows: Vec<Vec<Option<Bytes>>>,
     /// The rows that it affected.
     pub(crate) affected: u64,

@@ -138,7 +138,7 @@ async fn check(
         && (request.uri().path() == "/" || request.uri().path().starts_with("/console/"));
     let open = match (changes, access.reads) {
         (false, ReadAccess::Open) => true,
-        // The console's files contain no data, and it must load before it can ask for the token.
+        // The console's files contain no data, and the console must load before it can prompt for the token.
         (false, ReadAccess::Token) => is_health_check || is_console_file,
         (true, _) => false,
     };

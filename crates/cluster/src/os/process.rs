@@ -61,7 +61,7 @@ impl Process {
         self.children().into_iter().min_by_key(|child| (child.started, child.pid))
     }
 
-    /// Its children that are still alive.
+    /// The child processes that are still alive.
     pub fn children(&self) -> Vec<Self> {
         let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -70,7 +70,7 @@ impl Process {
             .collect()
     }
 
-    /// Its command line, or the title with which it has replaced the command line.
+    /// The process's command line, or the title with which it has replaced the command line.
     pub fn title(&self) -> String {
         let bytes = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\0', " ").trim().to_owned()
@@ -92,7 +92,7 @@ impl Process {
         Some(name.trim().to_owned())
     }
 
-    /// Its working directory, if this user may see it.
+    /// The process's working directory, if this user may see it.
     pub fn working_dir(&self) -> Option<PathBuf> {
         std::fs::read_link(format!("/proc/{}/cwd", self.pid)).ok()
     }

@@ -15,7 +15,7 @@ const BUSY_TICKS: u64 = 5;
 pub struct Usage {
     /// The bytes that it has read and written, unless the kernel withholds them from this user.
     pub transferred_bytes: Option<(u64, u64)>,
-    /// Its command line, in which PostgreSQL shows the current activity.
+    /// The process's command line, in which PostgreSQL shows the current activity.
     pub title: String,
     open_files: Vec<PathBuf>,
     waits_for_disk: bool,

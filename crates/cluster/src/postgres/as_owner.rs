@@ -13,7 +13,7 @@ pub const FINISH: &str = "select synapsedb.finish_owner_code()";
 /// Must be committed before a read-only transaction runs statements as owners, because it cannot create functions.
 pub const PREPARE: &str = "select synapsedb.prepare_owner_functions()";
 
-/// What replaces a placeholder of an [`OwnerStatement`].
+/// The argument that replaces a placeholder of an [`OwnerStatement`].
 #[derive(Clone, Copy, Debug)]
 pub enum Argument<'a> {
     /// A value, or NULL.

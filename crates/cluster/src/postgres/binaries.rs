@@ -13,7 +13,7 @@ pub(super) const MAJOR_MAX: u32 = 18;
 /// The binaries of one installation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binaries {
-    /// Their directory.
+    /// The directory that contains the binaries.
     pub dir: PathBuf,
     /// The major version.
     pub major: u32,

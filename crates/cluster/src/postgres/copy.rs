@@ -22,13 +22,13 @@ const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// The server from which a copy is taken.
 #[derive(Clone, Debug)]
 pub struct SourceServer {
-    /// Its port on this machine.
+    /// The server's port on this machine.
     pub port: u16,
     /// The agent's superuser role there.
     pub role: String,
     /// The password of that role.
     pub password: String,
-    /// Its major version.
+    /// The server's major version.
     pub major: u32,
 }
 

@@ -60,7 +60,7 @@ pub fn major_of(dir: &Path) -> Result<u32> {
 pub(super) fn command(program: &Path, user: Option<&OsUser>) -> Command {
     let mut command = Command::new(program);
     command.current_dir("/").env_clear().stdin(Stdio::null());
-    // With the last two, backends give up the OOM protection that a service manager grants the postmaster.
+    // With the last two variables, backends drop the OOM protection that a service manager grants the postmaster.
     for name in ["PATH", "TZ", "TMPDIR", "PG_OOM_ADJUST_FILE", "PG_OOM_ADJUST_VALUE"] {
         if let Some(value) = std::env::var_os(name) {
             command.env(name, value);

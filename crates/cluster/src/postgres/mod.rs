@@ -324,7 +324,7 @@ impl Handle {
     /// The binaries of the server's major version. Blocks.
     ///
     /// # Errors
-    /// They are not installed on this host.
+    /// The binaries are not installed on this host.
     pub fn binaries(&self) -> Result<Binaries> {
         let (dir, version) =
             (self.startup.config.lock().bin_dir.clone(), self.health.borrow().version);

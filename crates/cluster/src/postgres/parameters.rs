@@ -79,7 +79,7 @@ pub fn check(config: &Config) -> Result<()> {
 /// Checks that `shared_buffers` of this many managed servers fit into half of this host's memory. Blocks.
 ///
 /// # Errors
-/// They do not fit, or PostgreSQL rejects the parameters.
+/// The shared buffers do not fit, or PostgreSQL rejects the parameters.
 pub fn check_memory(config: &Config, servers: u64) -> Result<()> {
     let needed_mb =
         evaluate(config, "shared_buffers")?.trim().parse::<u64>()? / BLOCKS_PER_MB * servers;

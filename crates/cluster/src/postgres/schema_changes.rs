@@ -3,7 +3,7 @@
 use synapsedb_pg::sql::traits::{Flags, Traits};
 use tokio::sync::watch;
 
-/// What a DDL statement may have changed.
+/// The kind of change that a DDL statement may have made.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]

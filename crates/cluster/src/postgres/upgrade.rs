@@ -47,7 +47,7 @@ pub fn copy(
             command.arg(option).arg(format!("-c {setting}"));
         }
     }
-    // Its servers detach from it, so an idle pg_upgrade may be waiting for work that cannot be observed.
+    // pg_upgrade's servers detach from it, so an idle pg_upgrade may be waiting for work that cannot be observed.
     let output =
         run_program(&mut command, Duration::MAX, report).context("could not run pg_upgrade")?;
     let said = [output.stdout, output.stderr].concat();

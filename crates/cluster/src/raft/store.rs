@@ -180,7 +180,7 @@ impl Drop for Inner {
 
 /// The contents of the file at the time it was opened.
 pub(super) struct StoredState {
-    /// It has never held a vote or an entry.
+    /// Whether the file has never held a vote or an entry.
     pub(super) pristine: bool,
     /// The index of the last entry, also if only a snapshot holds it.
     pub(super) last_index: Option<u64>,

@@ -38,9 +38,9 @@ pub struct Watchdog(tokio::net::UnixStream);
 
 /// Why a running process no longer serves as the node's agent.
 pub enum AgentEvent {
-    /// It has stopped sending heartbeats.
+    /// The process has stopped sending heartbeats.
     Frozen,
-    /// It is handing its clients over to a new agent.
+    /// The process is handing its clients over to a new agent.
     HandingOver,
 }
 

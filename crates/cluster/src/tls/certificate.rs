@@ -81,14 +81,14 @@ impl Certificate {
         self.parsed().verify_signature(Some(ca.parsed().public_key())).is_ok()
     }
 
-    /// Whether it is a CA that SynapseDB has generated for this cluster.
+    /// Whether the certificate is that of a CA that SynapseDB has generated for this cluster.
     pub fn is_cluster_ca(&self, cluster_id: Uuid) -> bool {
         let subject = self.parsed().subject().to_string();
         subject.starts_with(&format!("O={ORGANIZATION},"))
             && subject.ends_with(&cluster_id.to_string())
     }
 
-    /// Whether it is valid for a host name or address.
+    /// Whether the certificate is valid for a host name or address.
     pub fn covers(&self, host: &str) -> bool {
         let parsed = rustls::server::ParsedCertificate::try_from(&self.der);
         let (Ok(parsed), Ok(name)) = (parsed, ServerName::try_from(host)) else { return false };

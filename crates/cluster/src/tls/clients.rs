@@ -24,7 +24,7 @@ use super::{ALPN, authorities, pem, provider, read_certificates, read_file, read
 pub struct Files {
     /// The certificate and its chain (PEM).
     pub certificate: PathBuf,
-    /// Its key (PEM).
+    /// The certificate's private key (PEM).
     pub key: PathBuf,
     /// The CAs of client certificates (PEM); `None` if no client certificate is requested.
     pub authority: Option<PathBuf>,

@@ -107,7 +107,7 @@ pub struct Handle {
     cipher: GossipCipher,
 }
 
-/// What a reload needs.
+/// The state that a reload needs.
 struct Source {
     config: Config,
     identity: Identity,

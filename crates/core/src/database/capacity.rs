@@ -1,6 +1,6 @@
 //! Decides how many additional databases can exist and be active within the limits of a server.
 
-/// Who needs a database to be active.
+/// The requester that needs a database to be active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
     /// A client that has not written yet, and can be refused.
@@ -14,9 +14,9 @@ pub enum Demand {
 pub struct Limit {
     /// The name of the parameter.
     pub name: String,
-    /// Its value.
+    /// The parameter's value.
     pub value: usize,
-    /// Its use. Unless the limit is permanent, this excludes what is budgeted for the active databases.
+    /// The amount in use. Unless the limit is permanent, this excludes what is budgeted for the active databases.
     pub used: usize,
     /// The budget of one database.
     pub needed: usize,

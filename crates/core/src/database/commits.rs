@@ -16,12 +16,12 @@ const FIRST_USER_OID: u32 = 16384;
 pub struct CommitRecord {
     /// The OID of its database.
     pub database: u32,
-    /// Its transaction ID; absent for `COMMIT PREPARED`.
+    /// The transaction ID; absent for `COMMIT PREPARED`.
     pub xid: Option<u32>,
     /// Where the record starts.
     pub lsn: Lsn,
-    /// Whether it appears to have changed only statistics and storage, like `ANALYZE` and `VACUUM`. This is a hint,
-    /// because the transaction may have started before the scanned WAL.
+    /// Whether the transaction appears to have changed only statistics and storage, like `ANALYZE` and `VACUUM`.
+    /// This is a hint, because the transaction may have started before the scanned WAL.
     pub is_maintenance: bool,
 }
 

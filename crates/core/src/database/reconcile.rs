@@ -11,13 +11,13 @@ use crate::version::VersionVector;
 pub enum Phase {
     /// The agent has not recorded the database yet.
     Unknown,
-    /// It is not replicated.
+    /// The database is not replicated.
     Local,
-    /// It was created here, and its contents are not in the stream yet.
+    /// The database was created here, and its contents are not in the stream yet.
     Adopting,
-    /// It was created on another node, and has no slot here yet.
+    /// The database was created on another node, and has no slot here yet.
     Creating,
-    /// It has a slot.
+    /// The database has a slot.
     Replicated,
 }
 
@@ -28,7 +28,7 @@ pub struct LocalDatabase {
     pub id: Option<DatabaseId>,
     /// See [`Phase`].
     pub phase: Phase,
-    /// Its name in `pg_database`; absent if it has been dropped.
+    /// The database's name in `pg_database`; absent if it has been dropped.
     pub name: Option<String>,
     /// The name that the agent recorded last.
     pub recorded_name: String,
@@ -55,7 +55,7 @@ pub enum Step {
     Rename(String),
 }
 
-/// The next step for one database, or `None` if the node agrees with the cluster. `is_here` tells whether another
+/// The next step for one database, or `None` if the node agrees with the cluster. `is_here` returns whether another
 /// database has been set up under its name on this node, in which case it has been dropped or renamed here since.
 pub fn next_step(
     id: DatabaseId,

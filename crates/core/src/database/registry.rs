@@ -62,18 +62,18 @@ impl fmt::Display for DatabaseId {
 /// An additional database.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Database {
-    /// Its name.
+    /// The database's name.
     pub name: String,
     /// The clauses of `CREATE DATABASE` that set its encoding and locale.
     pub options: String,
     /// Present while no node needs to run its replication: what the running nodes had applied at that time.
     pub suspended: Option<VersionVector>,
-    /// Its terms. Those of the primary begin and end together in all databases.
+    /// The database's terms. The primary's terms begin and end together in all databases.
     pub terms: Terms,
     /// The owners of its shards. It is not suspended while there is another owner than the primary.
     #[serde(default, skip_serializing_if = "ShardMap::is_unused")]
     pub shards: ShardMap,
-    /// Its DDL lock.
+    /// The database's DDL lock.
     pub ddl_lock: DdlLock,
     /// The last primary that has taken over its sequences. That happens only while the database is active.
     pub sequence_primary: Option<NodeId>,
@@ -82,7 +82,7 @@ pub struct Database {
 /// All additional databases.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Databases {
-    /// Those that exist.
+    /// The existing databases.
     pub existing: BTreeMap<DatabaseId, Database>,
     /// A node drops a database only if it is listed here, never because it is unknown.
     pub dropped: BTreeSet<DatabaseId>,

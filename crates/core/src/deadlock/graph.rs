@@ -57,7 +57,7 @@ pub enum Vertex {
 pub struct Wait {
     /// The vertex that waits.
     pub waiter: Vertex,
-    /// What it waits for.
+    /// The kind of wait.
     pub kind: WaitKind,
     /// The vertices that can end the wait.
     pub blockers: BTreeSet<Vertex>,
@@ -67,7 +67,7 @@ pub struct Wait {
     pub is_transient: bool,
 }
 
-/// What a vertex waits for. The fields distinguish a wait from a later one between the same vertices.
+/// The kind of a vertex's wait. The fields distinguish a wait from a later one between the same vertices.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitKind {
     /// A lock.

@@ -18,7 +18,7 @@ pub struct Report {
     pub branches: Vec<(Gid, BranchState)>,
     /// The apply workers that wait for another apply worker.
     pub stream_waits: Vec<StreamWait>,
-    /// What the waiting commits need, if they are known to be of class `applied`.
+    /// The quorum that the waiting commits need, if they are known to be of class `applied`.
     pub commit_quorum: Option<CommitQuorum>,
     /// The backends that lock rows for the open transactions of other nodes.
     #[serde(default)]
@@ -51,7 +51,7 @@ pub struct Backend {
     pub statement: String,
     /// When the open transaction started.
     pub transaction_start: Option<Timestamp>,
-    /// What the backend waits for.
+    /// The backend's current wait.
     pub wait: Option<BackendWait>,
 }
 
@@ -67,7 +67,7 @@ pub enum BackendKind {
     Internal,
 }
 
-/// What a backend waits for.
+/// The kind of a backend's wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendWait {
@@ -82,21 +82,21 @@ pub enum BackendWait {
 /// A wait of DDL, which PostgreSQL does not see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DdlWait {
-    /// Whether it waits for other nodes' writes to drain, rather than for the global DDL lock.
+    /// Whether the DDL waits for other nodes' writes to drain, rather than for the global DDL lock.
     pub is_drain: bool,
     /// All of these must finish first.
     pub blockers: BTreeSet<DdlBlocker>,
 }
 
-/// What DDL waits for, on any node.
+/// A blocker that DDL waits for, on any node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DdlBlocker {
     /// A transaction that holds the global DDL lock, or writes to a table that is drained.
     Session {
-        /// Its node.
+        /// The session's node.
         node: NodeId,
-        /// Its process ID.
+        /// The session's process ID.
         pid: u32,
     },
     /// An apply worker that has not caught up.

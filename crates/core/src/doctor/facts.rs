@@ -28,7 +28,7 @@ pub struct ClusterFacts {
     pub rollback: Option<Rollback>,
 }
 
-/// What an agent reports about its node.
+/// The facts that an agent reports about its node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeFacts {

@@ -9,9 +9,9 @@ use crate::version::VersionVector;
 /// Why the history lacks a recent local commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingCommit {
-    /// It has not been decoded, so no other node has seen it.
+    /// The commit has not been decoded, so no other node has seen it.
     Undecoded,
-    /// It has been pruned, so every member has seen it.
+    /// The commit has been pruned, so every member has seen it.
     Pruned,
     /// Either is possible, because commit timestamps are only almost in WAL order. The commit has been pruned if it is
     /// still missing after the WAL has been decoded.

@@ -20,7 +20,7 @@ pub struct Stamp {
 }
 
 impl History {
-    /// Those of the stamps that belong to a commit which `writer` had not seen. The history must include the commits
+    /// Returns the stamps that belong to a commit which `writer` had not seen. The history must include the commits
     /// that wrote the rows. If several commits share a stamp, `writer` must have seen all of them.
     pub fn unseen_stamps(
         &self,

@@ -28,7 +28,7 @@ pub(super) struct Entry {
     pub(super) table: Digest,
     pub(super) row: Digest,
     pub(super) write: KnownWrite,
-    /// It replaces the earlier entries of its row and version, instead of adding to them.
+    /// Whether this entry replaces the earlier entries of its row and version, instead of adding to them.
     pub(super) replaces: bool,
 }
 

@@ -103,7 +103,7 @@ impl History {
         self.writes.read(row, |_| Lsn::ZERO)
     }
 
-    /// Those of [`Self::writes`] that the writer had not seen. The others are not read.
+    /// The subset of [`Self::writes`] that the writer had not seen. The others are not read.
     pub fn writes_unseen(&self, row: Digest, writer: &Writer<'_>) -> Vec<KnownWrite> {
         let mut writes = self.writes.read(row, |origin| writer.seen_through(origin));
         writes.retain(|write| !writer.has_seen(&write.version));

@@ -35,7 +35,7 @@ pub const CHECKPOINT_BYTES_MAX: usize = 16 * 1024;
 pub const LINK: &str = "link";
 const ID_BYTES_MAX: usize = 64;
 
-/// What a job is to do. It never changes.
+/// The immutable definition of a job's work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     /// Selects the code that runs the steps.
@@ -157,9 +157,9 @@ impl State {
 pub struct Job {
     /// The identifier that the submitter chose.
     pub id: String,
-    /// What it is to do.
+    /// The job's definition.
     pub definition: Definition,
-    /// Its state.
+    /// The job's state.
     pub state: State,
     /// The results of the steps that have ended.
     pub results: Vec<StepResult>,
@@ -191,11 +191,11 @@ pub struct Change {
     pub id: String,
     /// The time on the proposer's clock. No rule depends on it.
     pub at: Timestamp,
-    /// What to do.
+    /// The action to perform.
     pub action: Action,
 }
 
-/// What a [`Change`] does.
+/// The action that a [`Change`] performs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     /// Creates the job. Repeating this changes nothing as long as the job is retained.

@@ -36,7 +36,7 @@ fn next_action(job: &Job, cluster: &ClusterState, nodes: &Availability) -> Optio
             if job.node.is_some_and(is_kept) {
                 return None;
             }
-            // A job that is being cancelled moves too: only its runner can tell what the lost node has left behind.
+            // A job that is being cancelled moves too: only its runner can determine what the lost node left behind.
             let candidates = cluster.active_nodes().filter(|node| nodes.running.contains(node));
             let rank = |node: &NodeId| {
                 (cluster.maintenance.contains_key(node), cluster.primary != Some(*node))

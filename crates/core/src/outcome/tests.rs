@@ -56,7 +56,7 @@ fn the_index_does_not_cover_the_time_of_evicted_entries() {
 struct World {
     /// The session that executes the COMMIT.
     session: bool,
-    /// Its commit record, which was then the last record in the WAL.
+    /// The transaction's commit record, which was then the last record in the WAL.
     commit: Option<u64>,
     /// The insert and flush positions of the WAL.
     inserted: u64,
@@ -87,17 +87,17 @@ const NOT_ASKED: Question =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    /// It assumes that a running session has ended.
+    /// The agent assumes that a running session has ended.
     GoneNotAsked,
-    /// It reads the end of the WAL before it checks the session.
+    /// The agent reads the end of the WAL before it checks the session.
     EndFirst,
-    /// It uses the flush position as the end of the WAL.
+    /// The agent uses the flush position as the end of the WAL.
     EndOnDisk,
-    /// It does not wait for the WAL to be read.
+    /// The agent does not wait for the WAL to be read.
     NotRead,
-    /// It consults its index before the WAL has been read.
+    /// The agent consults its index before the WAL has been read.
     IndexFirst,
-    /// It treats an index with evicted entries as complete.
+    /// The agent treats an index with evicted entries as complete.
     Forgetful,
 }
 

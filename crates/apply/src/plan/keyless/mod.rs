@@ -16,8 +16,8 @@ pub(crate) const PENDING_BYTES_MAX: usize = 16 << 20;
 const VALUE_OVERHEAD_BYTES: usize = 4;
 
 impl Plan {
-    /// Whether its collected changes must be applied before a change of `next`: the table is the same, or user code
-    /// could observe the order.
+    /// Whether this plan's collected changes must be applied before a change of `next`: the table is the same, or user
+    /// code could observe the order.
     pub(crate) fn must_precede(&self, next: &Self) -> bool {
         self.digest == next.digest || self.has_user_code() || next.has_user_code()
     }

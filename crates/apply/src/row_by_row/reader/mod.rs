@@ -35,7 +35,7 @@ pub(super) struct LocalRow {
     pub(super) version: Option<RowVersion>,
     /// Whether neither the writer nor the transaction had seen the other.
     pub(super) concurrent: bool,
-    /// Whether its writer is of this node and has not been decoded yet.
+    /// Whether the row's writer is a transaction of this node that has not been decoded yet.
     undecoded: bool,
     /// Whether a later transaction of the same origin wrote the row. Possible only in a replay.
     pub(super) overtaken: bool,
@@ -47,7 +47,7 @@ pub(super) struct LocalRow {
 }
 
 impl LocalRow {
-    /// Its values as the stream would have them.
+    /// The row's values as the stream would have them.
     pub(super) fn tuple(&self) -> Tuple<'_> {
         texts(&self.values)
     }
@@ -143,7 +143,7 @@ impl RowReader {
     }
 }
 
-/// Who wrote a row, whether the open transaction and the writer had not seen each other, and whether the writer is
+/// The row's writer, whether the open transaction and the writer had not seen each other, and whether the writer is
 /// of this node and has not been decoded yet.
 pub(super) async fn writer_of(
     target: &mut Target<'_>,
@@ -177,7 +177,7 @@ pub(super) async fn writer_of(
     }
     // A row of an earlier incarnation has returned through a reseed, with a different transaction ID.
     let xid = u32::try_from(xid).ok().filter(|_| writer == here && is_own);
-    // The history cannot tell a global transaction that is not decoded yet from an old commit.
+    // The history cannot distinguish a global transaction that is not decoded yet from an old commit.
     let seen = match xid.is_some() && target.recent.branches.is_undecoded(commit_time) {
         true => Visibility::Concurrent(None),
         false => target.seen(writer, commit_time, xid).await?,
