@@ -40,7 +40,7 @@ pub(crate) struct Agent {
     pub(crate) gate_version: watch::Sender<u64>,
     /// The local catalog, and the DDL that it includes.
     pub(crate) catalog: Mutex<Option<(VersionVector, Arc<CatalogText>)>>,
-    /// When the other owners were last asked for their positions, and the result.
+    /// When the other owners were last queried for their positions, and the result.
     pub(crate) positions: Mutex<Option<(Instant, VersionVector)>>,
     pub(crate) gathering: Gathering,
     pub(crate) metrics: Metrics,

@@ -22,7 +22,7 @@ use crate::{catalog, report};
 const MOVE: &str = "shards.move";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What the balancer is to do.
+/// An operation for the balancer to perform.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Request {
     Move(ShardSet, NodeId),
@@ -34,7 +34,7 @@ pub(crate) enum Request {
     },
 }
 
-/// What it has done.
+/// The result of a balancer operation.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) moved: usize,

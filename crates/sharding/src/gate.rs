@@ -1,4 +1,4 @@
-//! Tells the local server which shards it owns, and gives away the shards of a transfer.
+//! Notifies the local server of the shards that it owns, and hands over the shards of a transfer.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ async fn reconcile(agent: &Agent, state: &ClusterState) -> Result<()> {
         write(kept).await?;
     }
     if *agent.gate_version.borrow() != state.shards.version {
-        // Their votes came from the previous owners, and their origins may no longer be owners.
+        // Committed transactions got their votes from the previous owners, and their origins may no longer be owners.
         agent.replication.transactions_are_caught_up().await;
     }
     if kept != wanted {

@@ -1,4 +1,4 @@
-//! What this node's router knows about one shard owner: when it last caught up, and the read lease that it has granted.
+//! The local router's view of one shard owner: when it last caught up, and the read lease that it has granted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -75,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether more can be done at once.
+    /// Returns whether more work can be done immediately.
     async fn step(&self, slot: &mut Option<Work>) -> Result<bool> {
         let agent = &self.agent;
         let placements = if agent.is_sharded() {

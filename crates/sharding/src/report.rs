@@ -20,9 +20,9 @@ const ROUNDS_PER_ESTIMATE: u64 = 6;
 /// The state of a node.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// Its router knows that tables are distributed.
+    /// The node's router knows that tables are distributed.
     pub(crate) is_sharded: bool,
-    /// It has caught up, and nothing is left of its earlier terms.
+    /// The node has caught up, and nothing is left of its earlier terms.
     pub(crate) can_own: bool,
     pub(crate) writes_per_second: f64,
     /// The last estimate for the shards that it owns.

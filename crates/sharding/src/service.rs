@@ -93,7 +93,7 @@ impl Handle {
         }
     }
 
-    /// Tells the router about shard owners even if the local server is down, and forgets dropped databases.
+    /// Notifies the router of shard owners even if the local server is down, and prunes dropped databases.
     pub(crate) async fn follow_state(&self) {
         let mut states = self.0.cluster.raft.watch();
         loop {

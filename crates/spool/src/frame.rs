@@ -41,13 +41,13 @@ pub const LARGE_BYTES: usize = 1 << 20;
 /// The metadata that precedes a transaction's changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Its commit LSN at its origin, which identifies it there.
+    /// The transaction's commit LSN at its origin, which identifies it there.
     pub commit_lsn: Lsn,
     /// When it committed there.
     pub commit_time: Timestamp,
-    /// Its transaction ID there.
+    /// The transaction's ID at its origin.
     pub xid: u32,
-    /// What its origin had seen of the other nodes when it committed.
+    /// The positions of the other nodes that the origin had seen when the transaction committed.
     pub vector: VersionVector,
 }
 
@@ -82,7 +82,7 @@ impl Frame {
     /// Verifies that `raw` is exactly one frame.
     ///
     /// # Errors
-    /// It is not; see [`FrameError`].
+    /// `raw` is not exactly one valid frame; see [`FrameError`].
     pub fn parse(raw: Bytes) -> Result<Self, FrameError> {
         let messages = verify(&raw)?;
         Ok(Self { raw, messages })
@@ -159,7 +159,7 @@ pub(super) fn large_bytes(prefix: &[u8]) -> Option<u64> {
         .filter(|bytes| *bytes >= LARGE_BYTES as u64 && prefix.get(BODY - 1) == Some(&0))
 }
 
-/// What precedes a message in a frame of its own, whose size must fit into a `u32`.
+/// The prefix of a message in a frame of its own, whose size must fit into a `u32`.
 pub(super) fn large_prefix(message: &[u8]) -> Vec<u8> {
     let body = [&[0][..], &(message.len() as u32).to_le_bytes()].concat();
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&body), message);

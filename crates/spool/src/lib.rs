@@ -99,7 +99,7 @@ pub struct Tail {
     pub commit_lsn: Lsn,
     /// The end LSN of that transaction, or of a later checkpoint: the origin's WAL before it is not needed.
     pub end_lsn: Lsn,
-    /// What the origin had seen at the last transaction or checkpoint.
+    /// The positions that the origin had seen at the last transaction or checkpoint.
     pub vector: VersionVector,
 }
 

@@ -1,4 +1,4 @@
-//! What a member reports about its transactions, and the calls that request it from any member, including this one.
+//! A member's report on its transactions, and the calls that request it from any member, including this one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

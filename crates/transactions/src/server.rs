@@ -25,7 +25,7 @@ pub(crate) struct Prepared {
     pub(crate) owner: String,
     pub(crate) database: String,
     pub(crate) age_ms: u64,
-    /// Whether it is on its origin or is a vote. Any role can prepare another transaction under a GID of that form.
+    /// Whether the transaction is on its origin or is a vote. Any role can prepare another under a GID of that form.
     is_global: bool,
 }
 

@@ -19,7 +19,7 @@ use crate::member::{Member, Progress, REPORT_TIMEOUT};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// A decision is retained for at least this long. It exceeds the vote timeout plus the allowed clock skew.
 const RETENTION_US: i64 = 15_000_000;
-/// How many transactions one call asks about.
+/// How many transactions one call queries.
 const BATCH: usize = 2_048;
 /// How many batches one round examines. The next round continues after them.
 const BATCHES_MAX: usize = 4;
@@ -106,7 +106,7 @@ impl Pruner<'_> {
         self.measure_streams(unmeasured).await
     }
 
-    /// Asks the members that are up about `gids`. Fails unless all of them respond.
+    /// Queries the members that are up about `gids`. Fails unless all of them respond.
     async fn survey(
         &mut self,
         gids: &[Gid],
@@ -163,7 +163,7 @@ impl Pruner<'_> {
         Ok(())
     }
 
-    /// What the current incarnation of a member has durably applied.
+    /// The positions that the current incarnation of a member has durably applied.
     fn applied<'v>(&self, view: &'v View, node: NodeId) -> Option<&'v VersionVector> {
         let seen = view.members.get(&node)?;
         let facts =

@@ -16,7 +16,7 @@ use super::verify::Comparisons;
 const DROPPED_RELATIONS: &str = "replication.dropped_relations";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a comparison of the schemas has established.
+/// The result of a schema comparison.
 #[derive(Clone, Debug)]
 pub struct SchemaComparison {
     /// For each compared node, the last of its transactions that was visible on all compared nodes.
@@ -103,7 +103,7 @@ pub(super) async fn move_to_conflict_log(node: &ThisNode, ids: &[i64], reason: &
     Ok(())
 }
 
-/// Those of the OIDs that are not in `pg_class`.
+/// The OIDs in `relations` that are not in `pg_class`.
 async fn dropped_relations(node: &ThisNode, relations: &[u32]) -> Result<Vec<u32>> {
     let client = node.shared_sql().await?;
     let rows = client.query(include_str!("sql/dropped_relations.sql"), &[&relations]).await?;

@@ -450,7 +450,7 @@ impl RowRecheck<'_> {
         let origin = match row.get::<_, Option<&str>>(5) {
             Some(name) => match parse_origin_name(name) {
                 Some((node, _)) => Some(node),
-                // It came here from outside of the cluster, which makes it a write of this node.
+                // The row came here from outside the cluster, which makes it a write of this node.
                 None => return Ok(false),
             },
             None if roident == "0" => u16::try_from(node).ok().and_then(NodeId::new),

@@ -35,7 +35,7 @@ pub(crate) struct Worker {
     pub(crate) routes: Rc<Routes>,
     /// Read for each query.
     config: RefCell<CachedConfig>,
-    /// Its index among the workers of this agent.
+    /// The worker's index among the workers of this agent.
     index: u16,
     pub(crate) statements: Statements,
     /// The cached traits of the clients' queries.
@@ -49,9 +49,9 @@ pub(crate) struct Worker {
     pub(super) spliced: RefCell<Vec<u8>>,
     /// The digests of statements whose transactions later needed the primary.
     pub(super) on_primary: RefCell<std::collections::HashSet<u64>>,
-    /// What statements do with distributed tables.
+    /// The cached analyses of how statements use distributed tables.
     pub(super) shard_statements: StatementCache,
-    /// What statements do with partially stored tables.
+    /// The cached analyses of how statements use partially stored tables.
     pub(super) analyses: RefCell<synapsedb_cross_shard::Cache>,
     pub(super) permit_statement: OnceCell<Rc<Statement>>,
     /// The split endpoint's classifications of statements.

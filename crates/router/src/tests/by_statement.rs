@@ -113,7 +113,7 @@ async fn requests_pipelined_after_copy_get_responses() {
     other.batch_execute("create table t (i int)").await.unwrap();
     for pinned in [false, true] {
         for (name, bytes, cycles, expected) in by_query().into_iter().chain(by_execute()) {
-            // All at once, message by message, and split within messages.
+            // In a single write, message by message, and split within messages.
             for part in [bytes.len(), 1, 7, 64] {
                 other.batch_execute("truncate t").await.unwrap();
                 let mut connection =

@@ -13,7 +13,7 @@ use x509_parser::asn1_rs::{Any, FromDer as _, Tag, ToDer as _};
 /// A CA for one test.
 pub(super) struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its certificate (PEM), in a file.
+    /// The CA's certificate (PEM), in a file.
     pub(super) file: tempfile::NamedTempFile,
 }
 

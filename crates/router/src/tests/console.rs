@@ -248,7 +248,7 @@ async fn console_commands_pause_transactions_and_terminate_sessions() {
     let sessions = "select count(*) from pg_stat_activity where application_name <> 'synapsedb router' \
                     and backend_type = 'client backend'";
     within("the server connections end", PATIENCE, async {
-        // The one that asks is there.
+        // The count includes the session that runs this query.
         while direct(&server, sessions).await.1 != "1" {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -55,7 +55,7 @@ impl Listener {
         assert_eq!(self.next().await, format!("{channel} now"));
     }
 
-    /// Its channels according to its server.
+    /// The listener's channels according to its server.
     async fn channels(&self) -> Vec<String> {
         let sql = "select channel from pg_listening_channels() as channel order by 1";
         let rows = self.client.query(sql, &[]).await.unwrap();

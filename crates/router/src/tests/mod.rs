@@ -79,7 +79,7 @@ fn start(config: Config, servers: &[String], primary: Option<u16>) -> TestRouter
     start_with(config, servers, primary, &servers[0])
 }
 
-/// A router that asks `control` for roles.
+/// A router that queries `control` for roles.
 fn start_with(
     config: Config,
     servers: &[String],

@@ -261,7 +261,7 @@ async fn a_statement_prepared_after_ddl_uses_the_new_schema() {
     // As without a router, the columns differ from those that the client knows.
     let error = before.query_one(&old, &[]).await.unwrap_err();
     assert_eq!(code(&error), Some(&SqlState::FEATURE_NOT_SUPPORTED), "{error:?}");
-    // Several requests at once keep their order.
+    // Concurrent requests keep their order.
     after.batch_execute("alter table grown add c int").await.unwrap();
     let prepared = [after.prepare(text), after.prepare("select 2"), after.prepare(text)];
     let columns = futures_util::future::join_all(prepared).await;

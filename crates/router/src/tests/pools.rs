@@ -113,7 +113,7 @@ async fn a_pool_opens_and_maintains_its_minimum_number_of_connections() {
     wait_until(&admin, "count(*) = 3 from pg_stat_activity where datname = 'warm'").await;
     running.refresh().await;
     running.eventually("they have logged in", |status| idle(status, "warm") == 3).await;
-    // They do not block dropping the database through the router, and are not reopened.
+    // The idle connections do not block dropping the database through the router, and are not reopened.
     admin.batch_execute("drop database warm").await.unwrap();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     running.refresh().await;

@@ -470,7 +470,7 @@ async fn login_is_retried_if_the_server_connection_is_lost() {
     let running = start_with(config, &by_door, Some(1), &server.address());
     let client = running.connect(Endpoint::Write).await;
     assert_eq!(came.load(Ordering::SeqCst), 2);
-    // It is an ordinary session, which can use any server connection.
+    // The result is an ordinary session, which can use any server connection.
     kill_softly(&server, backend_pid(&client).await).await;
     backend_pid(&client).await;
     running.end().await;

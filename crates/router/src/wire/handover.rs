@@ -55,7 +55,7 @@ pub(crate) struct Handover {
 #[derive(Default)]
 pub struct Clients {
     sessions: Vec<(Ticket, OwnedFd, Option<ServerConnection>)>,
-    /// They stay open, so that no connection is refused during the handover.
+    /// The listening sockets stay open, so that no connection is refused during the handover.
     listeners: Vec<(Endpoint, TcpListener)>,
 }
 
@@ -106,7 +106,7 @@ impl Clients {
         let next = trusted(
             door.accept().with_context(|| format!("no new agent started within {PATIENCE:?}"))?.0,
         )?;
-        // Only to make streams of, whose state is replaced at once.
+        // This configuration is only used to create TLS streams, whose state is replaced immediately.
         let unused =
             ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()?

@@ -30,7 +30,7 @@ pub(crate) struct Failure {
     pub(crate) sqlstate: &'static str,
     /// One line.
     pub(crate) message: String,
-    /// What to do; may be empty.
+    /// The suggested remedy; may be empty.
     pub(crate) hint: String,
 }
 

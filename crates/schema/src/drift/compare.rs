@@ -64,7 +64,7 @@ pub(super) struct Skip {
     pub(super) reason: String,
     /// Whether the reason can end without a restart of that node's agent, which would start a comparison.
     pub(super) is_temporary: bool,
-    /// Whether it can end within seconds, like a lock or the start of a suspended database.
+    /// Whether the reason can end within seconds, like a lock or the start of a suspended database.
     pub(super) is_brief: bool,
 }
 

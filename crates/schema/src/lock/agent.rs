@@ -44,7 +44,7 @@ pub(super) struct Request {
     pub(super) ticket: Option<u32>,
 }
 
-/// What the server's gate was last set to.
+/// The state that was last written to the server's gate.
 #[derive(Debug)]
 pub(super) struct StoredGate {
     /// The server's clock minus the lease clock, rather too small.
@@ -71,9 +71,9 @@ pub(super) struct Agent {
     /// Until when the server may regard its gate as open.
     pub(super) open_until_ms: Mutex<u64>,
     pub(super) promises: Mutex<Promises>,
-    /// What keeps this node from opening its gate.
+    /// The blockers that keep this node from opening its gate.
     pub(super) lock_blockers: Mutex<BTreeSet<DdlBlocker>>,
-    /// What each draining backend waits for, on each node.
+    /// The blockers that each draining backend waits for, on each node.
     pub(super) drain_blockers: Mutex<BTreeMap<(u32, NodeId), BTreeSet<DdlBlocker>>>,
     pub(super) acquisitions: Counter,
     pub(super) drains: Counter,

@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// What happens to DDL while the global DDL lock is unavailable.
+    /// How DDL is handled while the global DDL lock is unavailable.
     pub without_majority: WithoutMajority,
 }
 
-/// What happens to DDL while the global DDL lock is unavailable.
+/// How DDL is handled while the global DDL lock is unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WithoutMajority {
-    /// It runs with a warning.
+    /// The DDL runs with a warning.
     #[default]
     Warn,
-    /// It fails.
+    /// The DDL fails.
     Refuse,
 }

@@ -1,4 +1,4 @@
-//! Drains tables for the local transactions that ask: raises barriers on the other nodes, applies the writes that
+//! Drains tables at the request of local transactions: raises barriers on the other nodes, applies the writes that
 //! preceded them, and has the barriers lifted after the transaction's DDL.
 
 use std::collections::BTreeSet;

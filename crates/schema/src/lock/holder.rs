@@ -1,4 +1,4 @@
-//! Obtains the DDL lock when a local transaction waits for it, and keeps it until another node asks.
+//! Obtains the DDL lock when a local transaction waits for it, and keeps it until another node requests it.
 //!
 //! The node asks the holder to release the lock, records the grant in Raft, waits until no earlier lease can be valid,
 //! and applies all earlier DDL. Only the first step differs if the holder is lost.
@@ -73,7 +73,7 @@ async fn obtain_grant(agent: &Agent) -> Epoch {
         match holder {
             Some(holder) if holder != agent.node => await_release(agent, holder, epoch).await,
             Some(_) if *agent.released.borrow() < epoch => return epoch,
-            // The node that asked for the lock has its turn first.
+            // The node that requested the lock has its turn first.
             Some(_) => {
                 let mut states = raft.watch();
                 let moved = states.wait_for(|state| state.ddl_lock.epoch != epoch);

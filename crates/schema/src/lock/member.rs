@@ -1,4 +1,4 @@
-//! What every member does for the holder of the DDL lock and for its successor.
+//! The services that every member provides to the holder of the DDL lock and to its successor.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(super) const POSITIONS: &str = "ddl_lock.positions";
 /// The holder's response to a request for the lock.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Release {
-    /// It runs no more DDL under that grant.
+    /// The holder runs no more DDL under that grant.
     Released,
     /// These backends, or prepared transactions, still need the lock.
     Busy(Vec<u32>),
@@ -44,7 +44,7 @@ pub(super) struct Closed {
     pub(super) open_ms: u64,
 }
 
-/// What a member knows of the DDL that has committed.
+/// A member's known positions of the DDL that has committed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Positions {
     /// A position that includes all of its own DDL, unless its server did not respond.

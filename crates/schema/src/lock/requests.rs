@@ -22,7 +22,7 @@ pub(super) async fn run(agent: &Agent) {
 }
 
 async fn listen(agent: &Agent, signal: &Notify) {
-    // Its termination is routine, and must not fill the server's log.
+    // This session's termination is routine, and must not fill the server's log.
     let quiet = [("log_min_messages", "panic")];
     loop {
         match agent.sessions.connect("synapsedb ddl signal", &quiet).await {

@@ -15,7 +15,7 @@ pub(super) const KIND: &str = "maintenance";
 /// The kind of the jobs that keep commands for a node that is down.
 pub(super) const DEFERRED: &str = "deferred_maintenance";
 
-/// What the parts of the component share.
+/// The state that the parts of the component share.
 pub(super) struct Member {
     pub(super) cluster: ClusterHandles,
     pub(super) server: synapsedb_pg::Config,

@@ -1,6 +1,6 @@
 //! Repeats ANALYZE, VACUUM FULL, CLUSTER and REINDEX, which a router or a migration has run, on the other nodes.
 //!
-//! Their agent collects the commands and submits them as a job with one step per node. The step of a node that
+//! The origin's agent collects the commands and submits them as a job with one step per node. The step of a node that
 //! is down is skipped, so that it delays no other node. Its commands wait in a *deferred* job, which submits them again
 //! when the node returns.
 //!

@@ -45,7 +45,7 @@ struct Run<'a> {
     counts: (usize, usize),
     interrupted: Option<&'a Interrupted>,
     session: Connection,
-    /// What the other nodes must repeat when the current part has committed.
+    /// The commands that the other nodes must repeat when the current part has committed.
     repeated: Vec<MaintenanceCommand>,
 }
 
@@ -444,7 +444,7 @@ fn is_built(interrupted: &Interrupted) -> bool {
     interrupted.leftover == Leftover::ValidIndex
 }
 
-/// What is applied after a failure or a cancellation.
+/// Describes how much of the migration is applied after a failure or a cancellation.
 fn describe(recovered: &Recovered, scripts: &[Script]) -> String {
     let remark = recovered.interrupted.as_ref().and_then(|Interrupted { file, index, node, leftover }| {
         let statement = scripts.iter().find(|script| script.name == *file)?.statements.get(*index)?;

@@ -22,7 +22,7 @@ pub(super) struct Checkpoint {
     pub(super) node: NodeId,
     pub(super) incarnation: Incarnation,
     pub(super) file: String,
-    /// What the history will show afterwards.
+    /// The progress that the history will show afterwards.
     pub(super) statements: usize,
     pub(super) is_complete: bool,
     /// The index of the statement, if it runs outside a transaction block and so commits before it is recorded.

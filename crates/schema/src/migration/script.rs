@@ -50,7 +50,7 @@ pub(super) enum Mode {
     Transaction,
     /// As a single statement outside a transaction block.
     Standalone,
-    /// It only changes settings, and is not recorded.
+    /// The part only changes settings, and is not recorded.
     Settings,
 }
 

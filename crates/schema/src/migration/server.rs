@@ -25,7 +25,7 @@ pub(super) struct IndexBuild {
     pub(super) earlier_indexes: Vec<u32>,
 }
 
-/// What an interrupted [`IndexBuild`] has left behind.
+/// The index, if any, that an interrupted [`IndexBuild`] has left behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Leftover {
     #[default]
@@ -38,7 +38,7 @@ pub(super) enum Leftover {
 /// How far a node is with some files.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
-    /// Whether their transactions have arrived, and their indexes are built.
+    /// Whether the files' transactions have arrived, and their indexes are built.
     pub(super) is_applied: bool,
     /// The first of their changes that is in the node's quarantine.
     pub(super) quarantined: Option<String>,

@@ -119,7 +119,7 @@ impl Sources {
         while let Some(node) = self.running.last() {
             let link = self.link(*node).await?;
             if !link.responds_by(deadline).await {
-                // The backend ignores an empty value, and asks again after a response with any row.
+                // The backend ignores an empty value, and repeats its request after a response with any row.
                 return backend.send(&[String::new()]).await.map_err(Failure::transient);
             }
             match link.next_rows().await? {

@@ -84,7 +84,7 @@ async fn wait_for_a_stalled_transaction_times_out() {
     assert!(whole.is_ok() && read(&mut reader).unwrap().last().unwrap().is_last());
 }
 
-/// What the writer does next.
+/// The writer's next action.
 #[derive(Clone, Debug)]
 enum Step {
     /// A transaction of this many messages, optionally aborted after some of them.

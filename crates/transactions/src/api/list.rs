@@ -16,7 +16,7 @@ use super::{
 use crate::member::{self, Member, Progress};
 use crate::server::Prepared;
 
-/// What the members that have not finished a global transaction are doing with it.
+/// The activity in a global transaction of each member that has not finished it.
 type Activities = BTreeMap<NodeId, BranchActivity>;
 
 /// The transactions of all members, or only those named `only`.

@@ -16,7 +16,7 @@ pub enum VoteError {
     /// A constraint of a partially stored table is violated by a row that the origin may be unable to see.
     #[error("{0}")]
     Violation(CommitFailure),
-    /// The server or the agent failed, which says nothing about the transaction.
+    /// The server or the agent failed, which implies nothing about the transaction.
     #[error("{0:#}")]
     Failed(anyhow::Error),
 }
@@ -71,7 +71,7 @@ pub(super) fn duplicate(error: &DbError) -> Option<CommitFailure> {
         .then(|| violated(sqlstate, error.message().to_owned(), violation))
 }
 
-/// What an error of the server says about the transaction, if anything.
+/// The refusal of the transaction that a server error implies, if any.
 fn refusal_of(error: &DbError) -> Option<Refusal> {
     let code = error.code().code();
     let table = error.table().map(|table| format!(" of table \"{table}\"")).unwrap_or_default();

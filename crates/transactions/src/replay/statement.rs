@@ -41,7 +41,7 @@ pub(super) struct Statement<'a> {
     pub(super) width: usize,
 }
 
-/// What the server records of the last writer of a row.
+/// The server's record of the last writer of a row.
 #[derive(Clone, Copy, Debug)]
 pub struct StoredVersion {
     /// The row's `xmin`, which may be a subtransaction.

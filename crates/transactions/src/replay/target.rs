@@ -37,7 +37,7 @@ pub(super) struct Target {
     pub(super) local_keys: LocalKeys,
     /// Computes the digests by which the conflict history knows the rows.
     pub(super) row_keys: Option<RowKeys>,
-    /// What must be verified after the rows are written.
+    /// The checks that must run after the rows are written.
     pub(super) checks: Vec<Check>,
     /// The condition that prepared statements on the table need; `None` if the table cannot have such statements.
     pub(super) guard: Option<String>,
@@ -52,9 +52,9 @@ pub(super) struct Definition {
     pub(super) columns_ever: i16,
     /// `None` if the table has user code.
     plain_signature: Option<String>,
-    /// Whether its columns contain domains, at any depth.
+    /// Whether the table's columns contain domains, at any depth.
     pub(super) has_domains: bool,
-    /// Whether its expressions can depend on the [`WriterSettings`].
+    /// Whether the table's expressions can depend on the [`WriterSettings`].
     pub(super) uses_writer_settings: bool,
     /// The generated columns with such expressions, and the columns that they read.
     generated_inputs: Vec<(String, Vec<String>)>,
@@ -80,15 +80,15 @@ pub(super) struct Column {
     pub(super) equal: Option<Operator>,
     /// The collation of that index, if it is not the collation of the column.
     pub(super) key_collation: Option<String>,
-    /// Whether it is part of a primary key that is not deferrable.
+    /// Whether the column is part of a primary key that is not deferrable.
     in_primary_key: bool,
     /// Whether equal values have the same text.
     pub(super) has_unique_text: bool,
     pub(super) is_generated: bool,
     pub(super) is_always_identity: bool,
-    /// Its value in the rows from before it was added.
+    /// The column's value in the rows from before the column was added.
     pub(super) missing: Option<String>,
-    /// It is null in those rows, although it may have a default by now.
+    /// The column is null in those rows, although it may have a default by now.
     pub(super) is_initially_null: bool,
 }
 
@@ -115,7 +115,7 @@ pub(super) struct ForeignKeySide {
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) is_partitioned: bool,
-    /// Whether it is the described table or one of its ancestors. False for a child whose parents some nodes lack:
+    /// Whether this side is the described table or its ancestor. False for a child whose parents some nodes lack:
     /// its writer updates them instead.
     is_this: bool,
     pub(super) columns: Vec<ForeignKeyColumn>,

@@ -317,7 +317,7 @@ impl BatchWriter<'_> {
             let mut skipped: Vec<_> = skipped.map(|(row, _)| *row).collect();
             let done = rows.len() - skipped.len();
             if target.key.is_none() {
-                // Their rows may be those that this statement has written.
+                // The rows of the skipped changes may be those that this statement has written.
                 let later = skipped.split_off(usize::from(done == 0));
                 later.into_iter().rev().for_each(|row| rest.push_front(row));
                 size = 2 * done.max(1);

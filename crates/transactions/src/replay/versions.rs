@@ -20,7 +20,7 @@ use super::statement::StoredVersion;
 use super::target::Target;
 use super::transaction::WrittenRows;
 
-/// What a vote knows of the transaction and of the local server.
+/// A vote's information about the transaction and the local server.
 pub(super) struct VersionCheck {
     /// The transaction's origin.
     pub(super) origin: NodeId,

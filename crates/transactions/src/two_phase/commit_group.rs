@@ -25,7 +25,7 @@ pub(super) struct Group<T> {
     members: Vec<T>,
 }
 
-/// What the member that has just joined must do.
+/// The action that the member that has just joined must take.
 #[derive(Debug, PartialEq, Eq)]
 enum Action<T> {
     /// Limit the delay of the group with this number.

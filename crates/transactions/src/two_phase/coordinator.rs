@@ -173,7 +173,7 @@ impl Run<'_> {
         (Response::Aborted, Some(failure))
     }
 
-    /// Who votes in the current state of the cluster.
+    /// The voters in the current state of the cluster.
     async fn participants(&self) -> Result<(Condition, Vec<Participant>), CommitFailure> {
         let (recent, CommitRequest { gid, scope, epoch, votes, locks, .. }) =
             (&self.two_phase.recent, self.request);
@@ -438,14 +438,14 @@ impl Run<'_> {
     }
 }
 
-/// What a coordinator learns in addition to the decision.
+/// The information that a coordinator learns in addition to the decision.
 #[derive(Default)]
 struct Tally {
     /// The best reason for an abort.
     reason: Option<CommitFailure>,
     /// The voters that have accepted, including those that the decision did not need.
     accepted: Vec<NodeId>,
-    /// Whether all voters have been asked.
+    /// Whether a vote has been requested from all voters.
     is_survey: bool,
     /// The time up to the first proposal.
     duration: Option<Duration>,

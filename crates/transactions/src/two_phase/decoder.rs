@@ -207,9 +207,9 @@ struct OpenTransaction {
     changes: Result<ChangeSet, CommitFailure>,
     /// The relations that its change set describes.
     described: BTreeSet<u32>,
-    /// Whether it has inserted into `synapsedb.global_commit`.
+    /// Whether the transaction has inserted into `synapsedb.global_commit`.
     is_recorded: bool,
-    /// Whether its current rows concern only this node.
+    /// Whether the transaction's current rows concern only this node.
     is_paused: bool,
 }
 

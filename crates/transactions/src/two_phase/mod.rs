@@ -1,7 +1,7 @@
 //! Runs the two-phase commit protocol of [`synapsedb_core::two_phase`] (decisions 044 and 045).
 //!
 //! A router prepares a transaction and calls the [`service`]. On the transaction's origin, the [`decoder`] delivers its
-//! changes to the [`coordinator`], which asks the [`voter`] of enough members and proposes the decision. The
+//! changes to the [`coordinator`], which polls the [`voter`] of enough members and proposes the decision. The
 //! [`finisher`] commits or rolls back what Raft has decided; on a voter, an apply worker usually commits instead.
 //!
 //! A voter that has voted yes holds the transaction's locks until the transaction is committed here or aborted.

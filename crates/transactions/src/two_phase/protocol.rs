@@ -47,7 +47,7 @@ pub(super) enum CommitProgress {
     Committed,
     /// The transaction will never commit.
     Aborted(CommitFailure),
-    /// Only the decision log can tell.
+    /// Only the decision log can determine the outcome.
     Unknown,
 }
 
@@ -55,7 +55,7 @@ pub(super) enum CommitProgress {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct VoteRequest {
     pub(super) gid: Gid,
-    /// What the writer can have seen, including its position in its own stream.
+    /// The positions that the writer can have seen, including its position in its own stream.
     pub(super) seen: VersionVector,
     /// The size of the change set.
     pub(super) bytes: u64,

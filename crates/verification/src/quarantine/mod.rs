@@ -18,9 +18,9 @@ use api::QuarantinedBody;
 /// The outcome of retrying a quarantined change.
 #[derive(Clone, Debug)]
 pub(crate) enum RetryOutcome {
-    /// It is applied.
+    /// The change is applied.
     Applied,
-    /// It still cannot be applied, with the reason.
+    /// The change still cannot be applied, with the reason.
     Refused(String),
     /// No change has that ID.
     Unknown,

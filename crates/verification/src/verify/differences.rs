@@ -19,7 +19,7 @@ use super::journal::display;
 /// How often known differences are reloaded, because their tables may have been dropped, renamed or excluded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What verification has found in a table, in order of severity.
+/// The kind of difference that verification has found in a table, in order of severity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DifferenceKind {
     /// The nodes differ. This only causes a warning.

@@ -22,7 +22,7 @@ const FACTS: &str = "replication.table_facts";
 const FINDINGS: &str = "replication.findings";
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a coordinator reports to all members.
+/// The findings that a coordinator reports to all members.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Findings {
     /// The tables that are equal on all members, and when the comparison of each began.
@@ -59,7 +59,7 @@ pub(super) fn serve(comparisons: &Arc<Comparisons>) {
     });
 }
 
-/// What a member knows about its copy of a table.
+/// Returns a member's information about its copy of a table.
 pub(super) async fn facts(
     comparisons: &Comparisons,
     member: NodeId,

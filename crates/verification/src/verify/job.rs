@@ -104,7 +104,7 @@ async fn compare_table(
             Ok(outcome) => return Ok(Some(outcome.body)),
             Err(RequestError::Failed(reason)) => {
                 match describe_all(participants, wanted.as_ref()).await {
-                    // It was altered or dropped while it was compared.
+                    // The table was altered or dropped while it was compared.
                     Ok(mut tables) => match tables.remove(name) {
                         None => return Ok(None),
                         Some(same) if same == described => {

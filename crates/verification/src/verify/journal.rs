@@ -1,6 +1,6 @@
 //! The state of background verification that survives a restart.
 //!
-//! It is a file beside the spools, because a write to the server would wake every polling loop of an idle cluster.
+//! The journal is a file next to the spools: a write to the server would wake every polling loop of an idle cluster.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -53,7 +53,7 @@ pub(super) async fn answer(comparisons: &Comparisons, from: NodeId, call: Call) 
     let session =
         comparisons.sessions.lock().entry(call.is_automatic.then_some(from)).or_default().clone();
     match call.ask {
-        // It needs no session and may take long.
+        // This request needs no session and may take long.
         Request::Await { target } => json(&behind(comparisons, &target).await),
         Request::End => {
             comparisons.note_end(call.job);

@@ -127,7 +127,7 @@ pub(super) enum Request {
     BucketRows { table: TableName, buckets: Vec<i64> },
     /// The rows of some keys, in their order: `Vec<Option<RowState>>`.
     Look { table: TableName, keys: Vec<Key> },
-    /// What the node has committed and applied until now: [`BarrierPosition`].
+    /// The positions that the node has committed and applied so far: [`BarrierPosition`].
     Position,
     /// Waits until these positions are applied, or returns why they are not: `Option<String>`.
     Await { target: VersionVector },
@@ -177,7 +177,7 @@ pub(super) struct Call {
 pub(super) struct BarrierPosition {
     /// All its commits are published with a commit LSN up to this one.
     pub(super) published: Lsn,
-    /// Its applied positions of the other nodes.
+    /// The node's applied positions for the other nodes.
     pub(super) visible: VersionVector,
 }
 

@@ -16,7 +16,7 @@ use super::protocol::{TableDefinition, TypedColumn};
 /// The text of a row's values by column name.
 pub(super) type NamedValues<'a> = BTreeMap<&'a str, Option<&'a [u8]>>;
 
-/// What a repair may do with a row.
+/// The operations that a repair may perform on a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Permission {
     /// A change writes the row. If the source lacks the row, the source may have lost it.

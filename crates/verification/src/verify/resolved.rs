@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::api::TableBody;
 use super::{Comparisons, Job};
 
-/// What has become of the differing tables of one verification, by qualified name.
+/// The current status of the differing tables of one verification, by qualified name.
 #[derive(Default)]
 pub(super) struct Findings {
     /// The local OIDs of the tables whose rows differ.

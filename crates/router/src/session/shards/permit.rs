@@ -16,7 +16,7 @@ use crate::wire::messages::{self, error_field, with_error_field};
 /// The start of the message of `synapsedb.reject_unplanned()`.
 const UNPLANNED: &[u8] = b"Mcannot use partially stored table ";
 
-/// What precedes the current message.
+/// The hidden statements that precede the current message.
 #[derive(Default)]
 pub(super) struct Preamble {
     pub(super) permit: Vec<u8>,
@@ -24,7 +24,7 @@ pub(super) struct Preamble {
     pub(super) covers_routines: bool,
     /// Each with the result of [`Parameters::encode`].
     pub(super) statements: Vec<(Vec<u8>, EncodedParameters)>,
-    /// Whether it runs in the request's transaction even outside a block.
+    /// Whether the preamble runs in the request's transaction even outside a block.
     pub(super) shares_transaction: bool,
 }
 

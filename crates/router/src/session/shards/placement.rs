@@ -21,7 +21,7 @@ use crate::session::stop_reason::StopReason;
 use crate::session::upstream::{Forwarder, Step};
 use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 
-/// How many first statements of transactions that needed the primary a worker remembers.
+/// The maximum number of first statements that a worker caches for transactions that needed the primary.
 const REMEMBERED_MAX: usize = 10_000;
 
 impl Forwarder<'_, '_> {
@@ -73,7 +73,7 @@ impl Forwarder<'_, '_> {
         None
     }
 
-    /// What the request that starts here must wait for.
+    /// The wait that the request starting here requires, if any.
     fn placement_wait(&mut self, catalog: &Arc<Catalog>) -> Option<ShardWait> {
         if self.context.route().to != Endpoint::Write || self.server.expected.is_copying() {
             return None;

@@ -34,18 +34,18 @@ pub(crate) struct Remote {
     /// The tickets of statements, and whether each must outlast its request.
     pub(super) statements: Vec<(Box<dyn Ticket>, bool)>,
     pub(super) has_snapshot: bool,
-    /// It may have written or truncated shards that its node lacks.
+    /// The transaction may have written or truncated shards that its node lacks.
     pub(super) has_borrowed: bool,
     /// See [`synapsedb_cross_shard::Needs::upserts`].
     pub(super) upserts: std::collections::BTreeSet<String>,
-    /// It may have defined an object that the catalog lacks.
+    /// The transaction may have defined an object that the catalog lacks.
     pub(super) has_new_object: bool,
-    /// It has used a shard-local routine.
+    /// The transaction has used a shard-local routine.
     pub(super) has_routine: bool,
     pub(super) unguarded: Unguarded,
 }
 
-/// What has been done for the current message.
+/// The processing state of the current message.
 #[derive(Default)]
 pub(crate) struct RemoteMessage {
     pub(super) has_tried_move: bool,
@@ -59,7 +59,7 @@ pub(crate) struct RemoteMessage {
     pub(super) preamble: Option<Preamble>,
 }
 
-/// What a message waits for.
+/// The reason why a message waits.
 #[derive(Clone, Copy)]
 pub(crate) enum Wait {
     Move(NodeId),
@@ -124,7 +124,7 @@ impl ShardState {
         upserts.any(|name| name.is_empty() || table.is_none_or(|table| table == name))
     }
 
-    /// Whether the commit must tell the keys of upserts from other keys. A server of release 0.3.0 cannot report them.
+    /// Whether the commit must distinguish upsert keys from other keys. A server of release 0.3.0 cannot report them.
     pub(crate) fn needs_keys(&self) -> bool {
         let schema = self.catalog.as_ref().and_then(|catalog| catalog.partial.as_ref());
         self.has_upsert(None) && schema.is_some_and(|schema| schema.is_guarded)

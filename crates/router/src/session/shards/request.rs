@@ -27,12 +27,12 @@ pub(crate) struct Request<'a>(Vec<(&'a [u8], Option<Parameters<'a>>)>);
 /// The statements that a [`Request`] executes.
 pub(super) struct Executions<'a>(pub(super) Vec<(Rc<Statement>, Parameters<'a>)>);
 
-/// What a shard-local request does.
+/// The access properties of a shard-local request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LocalAccess {
     pub(super) shards: ShardSet,
     pub(super) writes: bool,
-    /// It starts with BEGIN.
+    /// The request starts with BEGIN.
     pub(super) begins: bool,
 }
 
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
         (unbound.is_none() && bound.is_none()).then_some(Self(executed))
     }
 
-    /// Whether it is a BEGIN without options.
+    /// Whether the request is a BEGIN without options.
     pub(crate) fn is_begin(&self) -> bool {
         let [(text, parameters)] = &self.0[..] else { return false };
         let mut texts = commits::texts(text);

@@ -16,7 +16,7 @@ const ATTEMPTS_MAX: u32 = 10;
 
 /// A statement that needs a permit.
 pub(super) struct Statement {
-    /// Its position in the query string.
+    /// The statement's position in the query string.
     pub(super) number: usize,
     /// The analysis with the router's catalog.
     pub(super) outline: Rc<Analysis>,
@@ -27,7 +27,7 @@ pub(super) struct Statement {
     pub(super) shards: ShardSet,
 }
 
-/// An expression that tells `shard_writes.sql` something about the request.
+/// An expression that passes information about the request to `shard_writes.sql`.
 fn setting(name: &str, value: &str) -> String {
     format!("pg_catalog.set_config('synapsedb.{name}', '{value}', true)")
 }

@@ -55,7 +55,7 @@ pub(super) struct Statement {
 
 /// The role of a statement in its transaction.
 pub(super) enum Kind {
-    /// It starts or configures the transaction. `key` is its value for `synapsedb.shard_key`.
+    /// The statement starts or configures the transaction. `key` is its value for `synapsedb.shard_key`.
     Setup {
         is_serializable: bool,
         key: Option<Vec<u8>>,
@@ -65,7 +65,7 @@ pub(super) enum Kind {
         is_reset: bool,
         sets_constraints: bool,
     },
-    /// It commits or rolls back, the latter possibly to a savepoint.
+    /// The statement commits or rolls back, the latter possibly to a savepoint.
     End {
         is_partial: bool,
     },
@@ -77,13 +77,13 @@ pub(super) struct Command {
     /// The digest of its names.
     pub(super) digest: u64,
     pub(super) writes: bool,
-    /// It is correct only on the primary, regardless of its effects.
+    /// The statement is correct only on the primary, regardless of its effects.
     pub(super) needs_primary: bool,
     pub(super) uses_start_time: bool,
     pub(super) effects: Effects,
     pub(super) locked: Vec<Target>,
     pub(super) policy: WaitPolicy,
-    /// It can run further statements other than those of triggers.
+    /// The statement can run further statements other than those of triggers.
     pub(super) runs_code: bool,
     pub(super) is_declare: bool,
     pub(super) is_fetch: bool,

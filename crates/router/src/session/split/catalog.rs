@@ -81,7 +81,7 @@ pub(crate) struct CatalogSnapshot {
 /// Whether the cached snapshot can be used.
 pub(crate) enum Freshness {
     Yes(Rc<CatalogSnapshot>),
-    /// It can, but must be reloaded.
+    /// The snapshot can be used, but must be reloaded.
     Aging(Rc<CatalogSnapshot>),
     /// There is no snapshot, or it is outdated.
     No,

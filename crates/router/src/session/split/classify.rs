@@ -51,7 +51,7 @@ impl Hint {
         }
     }
 
-    /// Whether it can be followed at an endpoint.
+    /// Checks whether the hint can be followed at an endpoint.
     ///
     /// # Errors
     /// The endpoint does not support the hint; the error states why, and the remedy.
@@ -79,20 +79,20 @@ impl fmt::Display for Hint {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Classification {
     verdict: Verdict,
-    /// Its leading hint, or the error in that hint.
+    /// The statement's leading hint, or the error in that hint.
     hint: Option<Result<Hint, SettingError>>,
     /// Why a hint cannot send it to a reader.
     stays: Option<&'static str>,
-    /// It is about the router's own settings.
+    /// The statement concerns the router's own settings.
     is_own: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Read,
-    /// It begins a transaction block, and does nothing else.
+    /// The statement begins a transaction block, and does nothing else.
     Begin(Access),
-    /// It may write, for this reason.
+    /// The statement may write, for this reason.
     Write(String),
 }
 
@@ -169,7 +169,7 @@ fn is_called(text: &str, name: &str) -> bool {
 #[derive(Clone, Debug)]
 pub(crate) enum RouteReason {
     Fixed(&'static str),
-    /// It has just turned out to write.
+    /// The request has just turned out to write.
     Misclassified,
     Classified(Rc<Classification>),
 }

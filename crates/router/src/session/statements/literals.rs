@@ -54,7 +54,7 @@ impl Literals {
 }
 
 impl Statement {
-    /// Whether its literals may depend on settings. Hidden statements cannot precede every utility command.
+    /// Whether the statement's literals may depend on settings. Hidden statements cannot precede every utility command.
     pub(crate) fn has_contextual_literals(&self) -> bool {
         *self.literals.depend_on_settings.get_or_init(|| {
             self.own.is_none()

@@ -2,7 +2,7 @@
 //! query for the context of a maintenance command, the permit and borrowed rows of partially stored tables, and
 //! DISCARD PLANS once the settings differ from those under which another client has cached plans.
 //!
-//! They are sent by the extended protocol without a Sync. If one fails, the client receives its error, and the server
+//! These statements use the extended protocol without a Sync. If one fails, the client gets its error, and the server
 //! skips the client's statement. Outside a transaction block they run in a transaction of their own where they would
 //! otherwise change the statement's behavior; the DDL lock then stays with the node until another node requests it.
 
@@ -27,9 +27,9 @@ const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
 /// The preamble of the current Query.
 #[derive(Default)]
 pub(crate) struct PreambleState {
-    /// It is sent immediately before the Query.
+    /// The preamble to send immediately before the Query.
     due: Option<Preamble>,
-    /// It was sent, and no Sync follows it.
+    /// The preamble was sent, and no Sync follows it.
     lacks_sync: bool,
     /// The router has put DISCARD PLANS inside the Query, and must hide its tag.
     pub(super) is_inline: bool,
@@ -224,7 +224,7 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// What must precede a query string with these traits.
+    /// The preamble that must precede a query string with these traits.
     fn preamble_of(&self, text: &[u8], traits: Flags) -> Option<Preamble> {
         if !traits.has(Flags::CREATES.with(Flags::MAINTAINS)) {
             return None;

@@ -26,7 +26,7 @@ pub(crate) const NAME_PREFIX: &str = "__synapsedb_";
 #[derive(Debug)]
 pub(crate) struct Statement {
     pub(crate) id: StatementId,
-    /// Its name on the servers.
+    /// The statement's name on the servers.
     pub(crate) name: Box<[u8]>,
     /// The client's Parse body after the name: the text, its terminator and the parameter types.
     pub(crate) said: Rc<[u8]>,
@@ -35,17 +35,17 @@ pub(crate) struct Statement {
     /// The settings with which it is parsed; `None` if it must not be shared.
     pub(crate) meaning: Option<Rc<ParseContext>>,
     pub(crate) literals: Literals,
-    /// It is about a setting of the router's own.
+    /// Present if the statement concerns one of the router's own settings.
     pub(crate) own: Option<OwnStatement>,
-    /// What the text may do ([`synapsedb_pg::sql::Traits`]).
+    /// The possible effects of the text ([`synapsedb_pg::sql::Traits`]).
     pub(crate) traits: Flags,
-    /// Its classification by the split endpoint, and the stamp of the catalog that was used.
+    /// The statement's classification by the split endpoint, and the stamp of the catalog that was used.
     pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
-    /// Its plan no longer matches the schema, so preparing the text again creates a new statement.
+    /// The statement's plan no longer matches the schema, so preparing the text again creates a new statement.
     pub(crate) stale: Cell<bool>,
     /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
     schema_version: u64,
-    /// Its types when it was first prepared, which depend on the database and the role.
+    /// The statement's types when it was first prepared, which depend on the database and the role.
     signatures: RefCell<Vec<(Weak<Account>, Rc<Signature>)>>,
 }
 
@@ -86,7 +86,7 @@ impl Statement {
         found.map(|(_, signature)| Rc::clone(signature))
     }
 
-    /// Its Parse body with the parameter types that the server inferred the first time.
+    /// The statement's Parse body with the parameter types that the server inferred the first time.
     pub(crate) fn typed_body(&self, account: &Rc<Account>) -> Option<Vec<u8>> {
         self.signature(account)?.with_parameter_types(&self.body)
     }

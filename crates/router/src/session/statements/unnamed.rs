@@ -14,9 +14,9 @@ pub(crate) struct UnnamedStatement {
     count: u64,
     /// The Parse body after the name; empty if there is no statement.
     body: Rc<[u8]>,
-    /// It is about a setting of the router's own.
+    /// Present if the statement concerns one of the router's own settings.
     own: Option<OwnStatement>,
-    /// What its text may do.
+    /// The possible effects of the statement's text.
     traits: Flags,
 }
 
@@ -53,7 +53,7 @@ impl UnnamedStatement {
         }
     }
 
-    /// Its unique identifier.
+    /// The statement's unique identifier.
     pub(crate) fn number(&self) -> (u64, u64) {
         (u64::from(self.client), self.count)
     }
@@ -68,17 +68,17 @@ impl UnnamedStatement {
         Rc::clone(&self.body)
     }
 
-    /// Its text; empty if there is none.
+    /// The statement's text; empty if there is none.
     pub(crate) fn text(&self) -> &[u8] {
         statements::text(&self.body)
     }
 
-    /// What its text may do.
+    /// The possible effects of the statement's text.
     pub(crate) fn traits(&self) -> Flags {
         self.traits
     }
 
-    /// Its operation on one of the router's settings, if any.
+    /// The statement's operation on one of the router's settings, if any.
     pub(crate) fn own(&self) -> Option<&OwnStatement> {
         self.own.as_ref().filter(|_| !self.body.is_empty())
     }

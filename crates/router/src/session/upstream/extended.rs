@@ -86,7 +86,7 @@ impl Forwarder<'_, '_> {
     /// keeps from now on.
     fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
         if self.client.pacing.is_on_reader() {
-            // It would keep the session on a reader.
+            // Such a statement would keep the session on a reader.
             let max = self.context.worker.query_bytes_max();
             let text = format!(
                 "Parse message of {length} bytes exceeds router.query_bytes_max ({max}) on a reader"
@@ -232,7 +232,7 @@ impl Forwarder<'_, '_> {
         }
         let drops = statements::may_drop(traits, || self.statements.unnamed.text());
         self.client.pacing.note_deallocation(drops);
-        // It may have been parsed in an earlier transaction.
+        // The unnamed statement may have been parsed in an earlier transaction.
         self.note_use_of_unnamed(traits);
         let own = self.statements.unnamed.own().cloned();
         let own =
@@ -293,7 +293,7 @@ impl Forwarder<'_, '_> {
             return Ok(self.pass(length));
         };
         if closes {
-            // It stays on the server for other clients. If there are none, preparing the text again yields a new plan.
+            // The server keeps the statement for other clients. Without any, preparing the text again gives a new plan.
             let held_by_name_and_here = Rc::strong_count(&statement) == 2;
             statement.stale.set(statement.stale.get() || held_by_name_and_here);
             self.statements.named.change(name, None, self.server.expected.request());

@@ -77,7 +77,7 @@ pub(crate) struct Forwarder<'a, 'b> {
     pub(super) data: &'a [u8],
     pub(super) splice: Splice<'a>,
     pub(super) at: usize,
-    /// What the current message waits for, apart from input and earlier responses.
+    /// The reason why the current message waits, other than for input and earlier responses.
     pub(super) stop: Option<StopReason>,
 }
 

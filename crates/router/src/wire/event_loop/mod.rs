@@ -37,7 +37,7 @@ const BELL: Token = Token(usize::MAX);
 /// The number of the main task.
 const MAIN: usize = usize::MAX;
 
-/// What the tasks of one thread share.
+/// The state that the tasks of one thread share.
 pub(crate) struct EventLoop {
     registry: Registry,
     sockets: RefCell<Slab<Rc<Readiness>>>,

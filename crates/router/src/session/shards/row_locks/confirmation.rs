@@ -47,7 +47,7 @@ struct Status {
     tables: Vec<String>,
 }
 
-/// What all requests of one plan have in common.
+/// The fields that all requests of one plan share.
 #[derive(Default)]
 struct Template {
     batch: u32,
@@ -230,7 +230,7 @@ impl RowLocks {
             && let Some(sessions) =
                 transaction.sessions.take_if(|_| !transaction.ledger.has_any(&requests))
         {
-            // It is not a retry, but the same statements for other rows.
+            // This attempt is not a retry, but the same statements for other rows.
             sessions.remote.release().await;
             transaction.ledger = Ledger::default();
         }
@@ -395,7 +395,7 @@ fn decode<T: DeserializeOwned>(digits: &str) -> Result<T, Failure> {
     Ok(serde_json::from_slice(&json).map_err(io::Error::other)?)
 }
 
-/// What the statements have seen, and since when.
+/// The statements' view of the data, and the time since which they have had that view.
 fn view(span: &Span, status: &Status) -> Option<(StatementView, Instant)> {
     let round = if status.keeps_snapshot { &span.first_round } else { &span.round }.as_ref()?;
     let transaction_start = Timestamp::from_unix_us(status.start_us);

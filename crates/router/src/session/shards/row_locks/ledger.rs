@@ -38,7 +38,7 @@ pub(super) struct Request {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Cause {
     Lock,
-    /// It was locked in an unknown mode, and then updated.
+    /// The row was locked in an unknown mode, and then updated.
     EarlierLock,
     Write,
     Reference,
@@ -50,7 +50,7 @@ pub(super) enum Cause {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Conditions {
     pub(super) keeps_snapshot: bool,
-    /// They may have taken new snapshots after their local locks.
+    /// The statements may have taken new snapshots after their local locks.
     pub(super) is_compound: bool,
     pub(super) policy: WaitPolicy,
 }
@@ -68,7 +68,7 @@ pub(super) struct Row {
 struct Record {
     /// The mode that a retry takes in advance.
     wanted: u8,
-    /// Whether it may wait for that lock.
+    /// Whether the retry may wait for that lock.
     waits: bool,
     held: u8,
     /// The confirmation that took the lock; 0 if it was taken in advance.
@@ -84,7 +84,7 @@ pub(super) struct Ledger {
     rows: BTreeMap<Row, Record>,
     /// The votes for the rows that it has not written, one bit each.
     pub(super) votes: u128,
-    /// It has explicitly locked a row on all writers.
+    /// The transaction has explicitly locked a row on all writers.
     pub(super) locks_copies: bool,
 }
 

@@ -51,7 +51,7 @@ struct Transaction {
     /// The number of directly preceding attempts that have failed.
     failures: u32,
     has_failed: bool,
-    /// It has failed before it knew all its rows.
+    /// The transaction failed before it knew all its rows.
     is_incomplete: bool,
     /// The rows that its statements can change. They are collected only after an incomplete attempt.
     ranges: Option<BTreeSet<RowRange>>,
@@ -99,7 +99,7 @@ struct Sessions {
     savepoints: BTreeMap<NodeId, (u32, Vec<u32>)>,
 }
 
-/// What a failed attempt leaves for the next one.
+/// The state that a failed attempt passes to the next attempt.
 struct Retry {
     first_use: usize,
     node: NodeId,
@@ -300,7 +300,7 @@ impl RowLocks {
         })
     }
 
-    /// What the coordinator must know, or the error with which the commit fails.
+    /// The lock sessions and shard map version for the coordinator, or the error with which the commit fails.
     pub(crate) fn for_commit(&self) -> Result<Option<(LockSessions, u64)>, Bytes> {
         let Transaction { sessions, failure, .. } = &self.transaction;
         let sessions = sessions.as_ref().map(|it| (it.remote.sessions(), it.shard_version));

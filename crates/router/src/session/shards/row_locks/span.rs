@@ -1,11 +1,11 @@
-//! What the statements between two confirmations have done, as far as it concerns their row locks. Performs no I/O.
+//! Tracks the actions of the statements between two confirmations that affect their row locks. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use synapsedb_cluster::shard_service::Round;
 
-/// What a locking clause does with a row that another transaction has locked.
+/// How a locking clause handles a row that another transaction has locked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WaitPolicy {
     #[default]
@@ -35,11 +35,11 @@ pub(crate) struct Events {
     pub(crate) sets_savepoint: bool,
     /// A savepoint follows a command.
     pub(crate) sets_late_savepoint: bool,
-    /// They roll back to a savepoint.
+    /// The statements roll back to a savepoint.
     pub(crate) rolls_back: bool,
-    /// They can erase the setting by which the server counts the confirmations.
+    /// The statements can erase the setting by which the server counts the confirmations.
     pub(crate) may_reset_settings: bool,
-    /// They end a transaction.
+    /// The statements end a transaction.
     pub(crate) ends: bool,
     /// No command follows that end.
     pub(crate) is_ending: bool,
