@@ -60,9 +60,9 @@ impl Default for Level {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Maintenance {
-    /// It gets new transactions only if no other node can take them.
+    /// The member receives new transactions only if no other node can take them.
     Drained,
-    /// It gets no transactions, regardless of the other nodes, and its running transactions are terminated.
+    /// The member receives no transactions, regardless of the other nodes, and its running transactions are terminated.
     Fenced,
 }
 
@@ -139,7 +139,7 @@ pub struct Member {
     pub uuid: String,
     /// The incarnation of its data.
     pub incarnation: Incarnation,
-    /// Whether it belongs to the cluster.
+    /// Whether the node belongs to the cluster.
     pub status: MemberStatus,
     /// Where it listens.
     pub addresses: Addresses,
@@ -151,7 +151,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether it has never been active, and therefore does not vote.
+    /// Whether the member has never been active, and therefore does not vote.
     pub fn is_unfinished_join(&self) -> bool {
         self.status == MemberStatus::Joining && self.incarnation == Incarnation::FIRST
     }
@@ -161,13 +161,13 @@ impl Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberStatus {
-    /// Its data is being copied. The other nodes retain transactions for it, and it serves no clients yet.
+    /// The node's data is being copied. The other nodes retain transactions for it, and it serves no clients yet.
     Joining,
-    /// It is a full member.
+    /// The node is a full member.
     Active,
-    /// It is about to be removed. Its remaining transactions are received, and it no longer serves clients.
+    /// The node is about to be removed. Its remaining transactions are received, and it no longer serves clients.
     Leaving,
-    /// It was removed permanently.
+    /// The node was removed permanently.
     Removed,
 }
 

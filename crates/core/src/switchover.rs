@@ -41,7 +41,7 @@ pub struct Cooldown {
 /// Why the primary should change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Its disk is slow.
+    /// The primary's disk is slow.
     SlowDisk,
     /// The successor has a higher priority.
     Failback,
@@ -52,7 +52,7 @@ pub enum Reason {
 pub struct Plan {
     /// The primary.
     pub from: NodeId,
-    /// Its successor.
+    /// The primary's successor.
     pub to: NodeId,
     /// The reason.
     pub reason: Reason,

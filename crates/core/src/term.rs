@@ -16,7 +16,7 @@ use crate::shard::ShardMap;
 pub struct Term {
     /// Identifies it: the epoch in which it began, or the next number that no earlier term has.
     pub id: Epoch,
-    /// Its latest epoch. A term continues when its node becomes the primary again before any other has taken over.
+    /// The term's latest epoch. A term continues when its node becomes the primary again before any other takes over.
     pub epoch: Epoch,
     /// The primary or owner.
     pub node: NodeId,
@@ -41,11 +41,11 @@ pub struct Terms {
 /// How a stamped transaction relates to its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// It lies within the term, whatever happens later.
+    /// The transaction lies within the term, whatever happens later.
     Within,
-    /// It lies beyond the recorded end.
+    /// The transaction lies beyond the recorded end.
     Beyond,
-    /// It may still become an orphan.
+    /// The transaction may still become an orphan.
     Undecided,
 }
 
@@ -54,7 +54,7 @@ pub enum Placement {
 pub enum OrphanAction {
     /// The primary repeats it as a new transaction, unless it conflicts.
     Replay,
-    /// It is recorded and does not take effect.
+    /// The orphan is recorded and does not take effect.
     Discard,
     /// That depends on orphans that may still arrive.
     Wait,

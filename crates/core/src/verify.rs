@@ -27,7 +27,7 @@ pub enum RangeVerdict {
     Equal,
     /// The nodes differ, and there are too many rows to list: compare subranges.
     Split,
-    /// They differ in few rows: compare row by row.
+    /// The nodes differ in few rows: compare row by row.
     List,
 }
 
@@ -118,7 +118,7 @@ pub enum Fault {
     Missing,
     /// Most nodes do not have it, this one does.
     Extra,
-    /// Its values differ from those on most nodes.
+    /// The row's values differ from those on most nodes.
     Different,
 }
 

@@ -140,7 +140,7 @@ pub struct RowVersion {
     pub commit_time: Timestamp,
     /// The node on which it committed.
     pub origin: NodeId,
-    /// Its commit LSN on that node.
+    /// The transaction's commit LSN on that node.
     pub lsn: Lsn,
 }
 

@@ -154,7 +154,7 @@ impl Receiver {
 
 const SKEW_MAX_US: i64 = 2;
 
-/// What can happen at `here` next: a delivery, its own next commit, or a tick of its clock.
+/// The possible next steps at `here`: a delivery, its own next commit, or a tick of its clock.
 fn steps(history: &History, here: NodeId, at: &Receiver, last: Timestamp) -> Vec<Receiver> {
     let applied = at.vector();
     let ask = |transaction: &Transaction| {

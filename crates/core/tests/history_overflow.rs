@@ -145,7 +145,7 @@ impl Model {
     }
 }
 
-/// What the history says about commits, as seen by a writer.
+/// The history's information about commits, as seen by a writer.
 fn about_commits(history: &History, writer: &Writer<'_>) -> String {
     let RowVersion { origin, commit_time, .. } = writer.version;
     let about = |other: NodeId| {

@@ -27,7 +27,7 @@ const NAME_BYTES_MAX: usize = 63;
 const UTILITIES: &str = "alter analyse analyze cluster comment drop grant import reassign reindex \
     revoke security truncate vacuum";
 
-/// What a statement does with partially stored tables.
+/// How a statement uses partially stored tables.
 #[derive(Debug, Default)]
 pub struct Analysis {
     pub(crate) text: String,
@@ -40,23 +40,23 @@ pub struct Analysis {
     pub(crate) query: Option<Range<usize>>,
     /// The number and the position of each use of a parameter.
     parameters: Vec<(usize, usize)>,
-    /// Whether it is an EXPLAIN without ANALYZE.
+    /// Whether the statement is an EXPLAIN without ANALYZE.
     is_only_planned: bool,
-    /// Whether it is a `COPY TO` of a table.
+    /// Whether the statement is a `COPY TO` of a table.
     pub(crate) is_export: bool,
-    /// Whether it comes from [`Self::resolve`].
+    /// Whether the analysis comes from [`Self::resolve`].
     pub(crate) is_resolved: bool,
     /// See [`Schema::is_guarded`].
     pub(crate) is_guarded: bool,
     /// For each table, the shards that scans without a reference may need.
     pub(crate) hidden: BTreeMap<String, ShardSet>,
-    /// Whether it must not be compared with the router's catalog, because the server has resolved it.
+    /// Whether the statement must not be compared with the router's catalog, because the server has resolved it.
     pub is_current: bool,
     /// False for DDL and maintenance commands.
     pub is_query: bool,
-    /// Whether it declares a cursor, whose rows are read later.
+    /// Whether the statement declares a cursor, whose rows are read later.
     pub is_cursor: bool,
-    /// Whether it may define an object that the router's catalog lacks until the commit.
+    /// Whether the statement may define an object that the router's catalog lacks until the commit.
     pub defines_object: bool,
     /// Whether that object may be temporary, and hide or read a table.
     pub defines_temporary: bool,
@@ -67,11 +67,11 @@ pub struct Analysis {
 /// The shards that an execution uses.
 #[derive(Debug, Default)]
 pub struct Needs {
-    /// Those that it reads.
+    /// The shards that the execution reads.
     pub read: ShardSet,
-    /// Those that it writes or locks.
+    /// The shards that the execution writes or locks.
     pub written: ShardSet,
-    /// Whether it reads a single shard once and nothing else, so that any snapshot is consistent.
+    /// Whether the execution reads a single shard once and nothing else, so that any snapshot is consistent.
     pub is_single_read: bool,
     /// An object that needs a node with all of these shards.
     pub local: Option<String>,
@@ -83,7 +83,7 @@ impl Analysis {
     /// Analyzes a statement with the router's catalog.
     ///
     /// # Errors
-    /// It is not supported.
+    /// The statement is not supported.
     pub fn of(schema: &Schema, statement: &[u8], encoding: Encoding) -> Result<Self, Refusal> {
         let words = effects::names(statement);
         let verb = words.first().map_or("", String::as_str);
@@ -180,12 +180,12 @@ impl Analysis {
         self.references.names.iter()
     }
 
-    /// Whether it names the tables, or an object that may use them.
+    /// Whether the statement names partially stored tables, or an object that may use them.
     pub fn may_have_uses(&self) -> bool {
         self.has_uses() || self.references.is_opaque
     }
 
-    /// Whether it reads or writes their rows.
+    /// Whether the statement reads or writes rows of partially stored tables.
     pub(crate) fn has_uses(&self) -> bool {
         !self.tables().is_empty()
             || self.references.local.is_some()

@@ -28,7 +28,7 @@ pub(crate) struct Filter {
     pub(crate) may_fail: bool,
 }
 
-/// Prints the nodes that only the caller understands, such as columns. It is asked first.
+/// Prints the nodes that only the caller understands, such as columns. The hook is called first.
 pub(crate) type Hook<'a> = dyn Fn(&Value) -> Option<String> + 'a;
 
 /// `None` if another node cannot evaluate the expression.
@@ -136,7 +136,7 @@ pub(crate) fn may_fail(node: &Value) -> bool {
         })
 }
 
-/// What follows the expression of a `SortBy`.
+/// The SQL that follows the expression of a `SortBy`.
 pub(crate) fn direction(sort: &Value) -> Option<String> {
     let direction = match variant(&sort["sortby_dir"])? {
         SortByDir::SortbyUsing => return None,
@@ -192,7 +192,7 @@ fn constant(fields: &Value) -> Option<String> {
         "Ival" => Some(format!("({})", value["ival"])),
         "Fval" => Some(format!("({})", text(&value["fval"]))),
         "Boolval" => Some(value["boolval"].to_string()),
-        // Its meaning as an array depends on `array_nulls`.
+        // The string's meaning as an array depends on `array_nulls`.
         "Sval"
             if ["{", "null"]
                 .iter()

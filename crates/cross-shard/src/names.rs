@@ -1,4 +1,4 @@
-//! What the relation names of a statement denote: according to the server, or else to the router's catalog.
+//! Resolves the relation names of a statement according to the server, or else to the router's catalog.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(crate) struct Relation {
     query: Option<String>,
     /// The role may be able to change rows that it cannot read.
     pub(crate) is_restricted: bool,
-    /// Its rules or policies can add scans that no text shows.
+    /// The relation's rules or policies can add scans that no text shows.
     pub(crate) is_opaque: bool,
 }
 
@@ -48,7 +48,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Whether it may be a partially stored table.
+    /// Whether the name may denote a partially stored table.
     pub(crate) fn is_partial(self, name: &Value) -> bool {
         self.table(name).is_some()
             || self.resolved.is_none()

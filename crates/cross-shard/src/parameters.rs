@@ -7,7 +7,7 @@ use synapsedb_core::shard::key::KeyType;
 pub struct Parameter<'a> {
     /// The OID of its declared type, or 0.
     pub r#type: u32,
-    /// Whether it has binary format.
+    /// Whether the value is in binary format.
     pub is_binary: bool,
     /// `None` for null.
     pub value: Option<&'a [u8]>,
@@ -23,14 +23,14 @@ pub(crate) enum Key {
     Parameter {
         /// Counted from 1.
         number: usize,
-        /// Its position in the text.
+        /// The parameter's position in the text.
         location: usize,
         r#type: KeyType,
     },
 }
 
 impl Key {
-    /// The value in text format. `is_only_key` tells whether a parameter has no other use, from which the
+    /// The value in text format. `is_only_key` indicates whether a parameter has no other use, from which the
     /// server could infer another type.
     pub(crate) fn value(
         &self,

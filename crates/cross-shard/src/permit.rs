@@ -1,4 +1,4 @@
-//! Tells the server which reads of partially stored tables a request's router has planned (`shard_guard.sql`).
+//! Reports to the server which reads of partially stored tables a request's router has planned (`shard_guard.sql`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -49,7 +49,7 @@ impl<'a> Permit<'a> {
     /// The value of the setting. With `is_enforced`, fetching more than `rows_max` rows is an error.
     ///
     /// # Errors
-    /// It would also cover a read that is not planned.
+    /// The permit would also cover a read that is not planned.
     pub fn json(
         &self,
         schema: &Schema,

@@ -51,7 +51,7 @@ pub(crate) struct Reader<'a, 'c> {
     pub(crate) changes_settings: bool,
 }
 
-/// What the ancestors of a node do with its rows.
+/// How the ancestors of a plan node use its rows.
 #[derive(Clone, Copy, Default)]
 struct Context<'a> {
     target: &'a str,

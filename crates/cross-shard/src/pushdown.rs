@@ -264,7 +264,7 @@ impl Splitter<'_> {
         })
     }
 
-    /// Whether it is a column of a type such as `vector`, which may lack the operators that combine averages.
+    /// Whether the node is a column of a type such as `vector`, which may lack the operators that combine averages.
     fn has_extension_type(&self, node: &Value) -> bool {
         let column = self.scope.column(node, self.scope.all());
         let column = column.and_then(|(place, name)| self.scope.items[place].table?.column(name));

@@ -27,7 +27,7 @@ const GENERATORS: &str = "generate_series generate_subscripts json_array_element
     jsonb_array_elements jsonb_array_elements_text jsonb_each jsonb_each_text jsonb_to_recordset regexp_matches \
     regexp_split_to_table string_to_table unnest";
 
-/// What a statement does with the rows of a relation.
+/// How a statement accesses the rows of a relation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
     #[default]
@@ -35,7 +35,7 @@ pub(crate) enum Access {
     Change,
     Lock,
     Insert,
-    /// Its new rows may conflict with them.
+    /// The statement's new rows may conflict with the relation's rows.
     Upsert,
 }
 
@@ -50,24 +50,24 @@ pub(crate) struct Reference {
     /// The query of a view.
     pub(crate) query: Option<String>,
     pub(crate) location: usize,
-    /// What follows its replacement; `None` if no alias preserves the meaning of the statement's columns.
+    /// The clause after the replacement; `None` if no alias preserves the meaning of the statement's columns.
     pub(crate) alias_clause: Option<String>,
-    /// What qualifies its columns: its alias or its name, quoted.
+    /// The qualifier of the reference's columns: its alias or its name, quoted.
     pub(crate) qualifier: String,
     pub(crate) renames_columns: bool,
     pub(crate) access: Access,
     /// See [`crate::names::Relation`].
     pub(crate) is_restricted: bool,
     pub(crate) is_in_view: bool,
-    /// It is in a view that is written or locked, so that it cannot be replaced.
+    /// The reference is in a view that is written or locked, so that it cannot be replaced.
     pub(crate) is_fixed: bool,
     pub(crate) keys: Option<Vec<Key>>,
     /// See [`Scope::filters`].
     pub(crate) filters: Vec<Filter>,
-    /// Whether it is the only item of its query, and whether the filters are all conditions of that query.
+    /// Whether the reference is the only item of its query, and whether the filters are all conditions of that query.
     pub(crate) is_only_item: bool,
     pub(crate) has_exact_filters: bool,
-    /// It is the target of `WHERE CURRENT OF`.
+    /// The reference is the target of `WHERE CURRENT OF`.
     pub(crate) is_current_row: bool,
     /// See [`Tracer::joins`], also for the next two fields.
     pub(crate) joins: Vec<Filter>,
@@ -101,7 +101,7 @@ pub(crate) struct References {
     pub(crate) is_opaque: bool,
     /// Whether FROM has a function that the planner might replace with its query.
     pub(crate) has_function: bool,
-    /// Whether it may write to any shard without a condition: by triggers that borrow rows, or by a `MERGE`.
+    /// Whether the statement may write to any shard without a condition: by triggers that borrow rows, or by a `MERGE`.
     pub(crate) writes_anywhere: bool,
     pub(crate) has_upsert: bool,
     /// Whether the statement names other relations.

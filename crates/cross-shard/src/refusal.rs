@@ -5,11 +5,11 @@ pub(crate) const UNSUPPORTED: &str = "0A000";
 /// An error for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Its error code.
+    /// The SQLSTATE error code.
     pub sqlstate: &'static str,
     /// The primary message.
     pub message: String,
-    /// What the user can do.
+    /// A hint that suggests an action to the user.
     pub hint: &'static str,
 }
 

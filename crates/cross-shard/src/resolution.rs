@@ -23,7 +23,7 @@ const EXPLAIN: &str = "explain (verbose, costs off, format json) ";
 pub struct PlanRequest {
     /// The second takes the client's parameters.
     pub statements: [Vec<u8>; 3],
-    /// What must be added to the position of an error in the second to get that in the client's statement.
+    /// The offset to add to an error position in the second statement to get the position in the client's statement.
     pub position_shift: isize,
 }
 

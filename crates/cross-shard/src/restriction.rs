@@ -1,7 +1,7 @@
 //! Keeps a statement that borrows rows from using only part of a concurrent commit.
 //!
 //! Under `READ COMMITTED`, it takes its snapshot only after the rows are borrowed. If its conditions alone determine
-//! its rows, it is restricted to those of one cut: the other nodes lend them, and the keys of the local rows are read
+//! its rows, it is restricted to those of one cut: the other nodes supply them, and the keys of the local rows are read
 //! at the cut too. Other statements are checked afterwards (`concurrent_inserts.sql`).
 
 use synapsedb_core::shard::schema::Table;
@@ -14,32 +14,32 @@ use crate::tokens::{Edit, Tokens};
 /// The clauses that can follow WHERE in a query that changes or locks rows.
 const CLAUSES: &str = "returning window order limit offset fetch for ;";
 
-/// What makes the borrowed rows agree with everything else that a statement sees.
+/// The mechanism that keeps the borrowed rows consistent with everything else that a statement sees.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Agreement {
     /// Nothing is needed.
     Implied,
-    /// It reads other nodes, so its node holds commits from the cut at which it borrows until its snapshot.
+    /// The statement reads other nodes, so its node holds commits from the cut at which it borrows until its snapshot.
     Held,
-    /// It borrows at a cut, and runs with restrictions.
+    /// The statement borrows at a cut, and runs with restrictions.
     Restricted {
         /// The statement.
         text: String,
         /// The expressions that prepare the restrictions, like those of [`crate::Execution::borrowing`].
         selection: String,
     },
-    /// It fails unless the replicas still have the same rows after it has run.
+    /// The statement fails unless the replicas still have the same rows after it has run.
     Checked,
 }
 
-/// What a router knows about an execution.
+/// A router's information about an execution.
 #[derive(Clone, Copy, Default)]
 pub struct Circumstances {
-    /// It reads other nodes.
+    /// The statement reads other nodes.
     pub reads: bool,
-    /// It names a user's routine, which can read other tables in its snapshot.
+    /// The statement names a user's routine, which can read other tables in its snapshot.
     pub calls_routine: bool,
-    /// Its portal has a name. A later statement would replace its restrictions while it is suspended.
+    /// The execution's portal has a name. A later statement would replace its restrictions while it is suspended.
     pub has_portal_name: bool,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn chooses_rows(reference: &Reference) -> bool {
         && reference.planned.as_ref().is_none_or(|rows| rows.condition != "false")
 }
 
-/// Whether its conditions give the whole primary key, or the position of a cursor.
+/// Whether the reference's conditions specify the complete primary key, or the position of a cursor.
 pub(crate) fn has_one_row(reference: &Reference) -> bool {
     let is_constant = |name: &str| {
         let equality = format!("(t.{} = ", quote::ident(name));

@@ -22,7 +22,7 @@ use crate::tokens::{Edit, Tokens};
 pub struct Execution<'a> {
     /// The statement.
     pub analysis: &'a Analysis,
-    /// Its parameters.
+    /// The statement's parameters.
     pub parameters: &'a Parameters<'a>,
     /// The shards of its node.
     pub stored: ShardSet,
@@ -68,7 +68,7 @@ impl<'a> Execution<'a> {
     /// The statement, reading the missing shards through a ticket.
     ///
     /// # Errors
-    /// Its text cannot be scanned, or its relations cannot be distinguished.
+    /// The statement's text cannot be scanned, or its relations cannot be distinguished.
     pub fn reading(&self, ticket: &str) -> Result<String, Refusal> {
         self.rewrite(self.analysis, ticket)
     }
@@ -324,7 +324,7 @@ impl<'a> Execution<'a> {
                 && self.analysis.tables().into_iter().any(lacks_rows)
     }
 
-    /// What replaces a table in a FROM clause.
+    /// The SQL that replaces a table in a FROM clause.
     fn scan(&self, reference: &Reference, ticket: &str) -> String {
         let ([mut condition, fallback], shards) =
             (self.conditions(reference), self.shards(reference));
@@ -346,7 +346,7 @@ impl<'a> Execution<'a> {
                     }
                 }
             }
-            // It returns no row, and gives the table and the parameters their types.
+            // The subquery returns no row, and gives the table and the parameters their types.
             None => format!(
                 "(select coalesce(t.*) from {} t where false and {})",
                 reference.sql,

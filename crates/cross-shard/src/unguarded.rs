@@ -19,7 +19,7 @@ impl Unguarded {
     /// Takes the next statement, and returns whether it uses the rows of a table that it names.
     ///
     /// # Errors
-    /// It may use such rows indirectly.
+    /// The statement may use such rows indirectly.
     pub fn check(&mut self, schema: &Schema, statement: &[u8]) -> Result<bool, Refusal> {
         let (analysis, words) =
             (Analysis::of(schema, statement, Encoding::Utf8)?, effects::names(statement));
@@ -65,7 +65,7 @@ impl Unguarded {
 /// The query that must precede a statement which can rebuild indexes or export a table.
 ///
 /// # Errors
-/// It is a `DO` block that may call a routine which exports a table.
+/// The statement is a `DO` block that may call a routine which exports a table.
 pub fn preceding_check(
     schema: &Schema,
     statement: &[u8],

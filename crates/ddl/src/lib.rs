@@ -39,7 +39,7 @@ pub struct Ddl {
     pub fills: Vec<(String, String)>,
     /// The role that ran it.
     pub role: String,
-    /// Its `search_path`.
+    /// The statement's `search_path`.
     pub search_path: String,
     /// The settings that affect its meaning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +70,7 @@ impl Ddl {
     /// Reads the content of a `synapsedb.ddl` message.
     ///
     /// # Errors
-    /// It is not the JSON that this version writes.
+    /// The content is not the JSON that this version writes.
     pub fn parse(content: &[u8]) -> Result<Self> {
         serde_json::from_slice(content)
             .context("could not parse a DDL message in the replication stream")
@@ -147,7 +147,7 @@ impl SentTexts {
     /// The payload for a row of `synapsedb.ddl`; `None` if the row does not concern the peers.
     ///
     /// # Errors
-    /// It is not the JSON that this version writes.
+    /// The payload is not the JSON that this version writes.
     pub fn tell(&mut self, row: i64, payload: &[u8]) -> Result<Option<Vec<u8>>> {
         let captured: CapturedDdl =
             serde_json::from_slice(payload).context("could not parse a row of synapsedb.ddl")?;
@@ -202,7 +202,7 @@ impl SentTexts {
             ddl.query = sql::detaching_in_any_state(&ddl.query);
         }
         if ddl.tag == "CREATE TABLE" {
-            // It has created the table here, so a peer that has one already must compare the two.
+            // The statement has created the table here, so a peer that has one already must compare the two.
             ddl.query = sql::without_if_not_exists(&ddl.query);
         }
         if ddl.tag.starts_with("DROP ") {

@@ -20,7 +20,7 @@ use crate::statistics::Statistics;
 /// How long the detector waits for one agent. A detection makes three calls in sequence.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the detector uses of other components.
+/// The detector's dependencies on other components.
 pub struct Dependencies {
     /// Peer connections, gossip and Raft.
     pub cluster: ClusterHandles,

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-/// What this agent has done as the Raft leader since it started.
+/// Statistics on this agent's work as the Raft leader since it started.
 #[derive(Default)]
 pub(crate) struct Statistics {
     pub(crate) collections: Counter,

@@ -42,7 +42,7 @@ pub const STEPS: [Step; 6] = [
 ];
 
 impl Step {
-    /// What it does.
+    /// A description of the step.
     pub fn title(self) -> &'static str {
         match self {
             Self::Failover => "Kill the primary",
@@ -57,7 +57,7 @@ impl Step {
 
 /// A running demo.
 pub struct Demo<'a> {
-    /// Its cluster.
+    /// The demo's cluster.
     pub cluster: Cluster,
     sandbox: &'a Sandbox,
     shop: Shop,
@@ -98,7 +98,7 @@ impl<'a> Demo<'a> {
         let (cluster, old) = (&self.cluster, self.primary()?);
         let file = std::fs::read_to_string(cluster.node_dir(old.id).join("pgdata/postmaster.pid"))?;
         let server = file.lines().next().and_then(|pid| Process::find(pid.parse().ok()?));
-        // It would restart the node before a failover is needed.
+        // The supervisor would restart the node before a failover is needed.
         let supervisor = supervisor::running(cluster).context("the supervisor is not running")?;
         supervisor.signal(Signal::STOP);
         self.say(format!(
@@ -232,7 +232,7 @@ impl<'a> Demo<'a> {
         let distribute = "select synapsedb.distribute('customer', 'id'), \
             synapsedb.distribute('purchase', 'customer_id')";
         self.say(format!("sql> {distribute}"));
-        // It can deadlock with an order.
+        // The statement can deadlock with an order.
         eventually(async || Ok(session.batch_execute(distribute).await?)).await?;
         eventually(async || {
             value(&session, "select 1 from synapsedb.shards having count(distinct owner) = 3").await

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, EQUAL_TIMEOUT};
 use crate::load::{self, Load};
 use crate::node::Node;
 
-/// What is done to the cluster and for how long.
+/// The faults to inject into the cluster, and for how long.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// How long faults are injected.

@@ -22,13 +22,13 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct Server {
     /// The name used in failure messages.
     pub name: String,
-    /// Its port on 127.0.0.1.
+    /// The server's port on 127.0.0.1.
     pub port: u16,
     /// The network namespace in which clients connect, if not that of this process.
     pub network: Option<PathBuf>,
     /// The role.
     pub user: String,
-    /// Its password.
+    /// The role's password.
     pub password: String,
     /// The database.
     pub database: String,

@@ -62,7 +62,7 @@ impl Group {
         self.folder.join("cgroup.procs")
     }
 
-    /// Its name as nft writes it: relative to /sys/fs/cgroup.
+    /// The cgroup's name as nft writes it: relative to /sys/fs/cgroup.
     fn name(&self) -> String {
         let relative = self.folder.strip_prefix(MOUNTS[0]).unwrap_or(&self.folder);
         relative.display().to_string()

@@ -42,7 +42,7 @@ impl Default for Config {
 /// Identifies a writer by its node and its number on that node.
 pub type Writer = (u16, u16);
 
-/// What a writer knows of its transactions. Transaction `n` inserts the row `n` and moves the balance by its delta.
+/// A writer's record of its transactions. Transaction `n` inserts the row `n` and moves the balance by its delta.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
     /// Acknowledged: the row must exist exactly once.

@@ -27,7 +27,7 @@ mod walsender;
 
 pub use frozen::Frozen;
 
-/// How long an agent may take to stop when asked.
+/// How long an agent may take to stop after a stop request.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a killed process may take to vanish.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,17 +101,17 @@ impl Node {
         }
     }
 
-    /// Its number, from 1.
+    /// The node's number, from 1.
     pub fn number(&self) -> u16 {
         self.number
     }
 
-    /// Its directory: `agent.toml`, `tls`, `pgdata`, `raft`, `spool`.
+    /// The node's directory: `agent.toml`, `tls`, `pgdata`, `raft`, `spool`.
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Its PostgreSQL server.
+    /// The node's PostgreSQL server.
     pub fn server(&self) -> &Server {
         &self.server
     }
@@ -130,7 +130,7 @@ impl Node {
         self.server.sql(sql).await;
     }
 
-    /// Its PostgreSQL server, accessed with the agent's role, which has all privileges.
+    /// The node's PostgreSQL server, accessed with the agent's role, which has all privileges.
     ///
     /// # Panics
     /// When the agent's password cannot be read.
@@ -161,7 +161,7 @@ impl Node {
     /// Whether a query shows exactly these rows. See [`Server::shows`].
     ///
     /// # Errors
-    /// What it shows instead.
+    /// The query's actual result.
     pub async fn shows(&self, sql: &str, expected: &[&str]) -> Result<(), String> {
         self.server.shows(sql, expected).await
     }
@@ -236,7 +236,7 @@ impl Node {
         log
     }
 
-    /// Asks the agent to stop, which stops its server too, and waits for it.
+    /// Requests that the agent stop, which stops its server too, and waits for the agent to exit.
     ///
     /// # Panics
     /// When the agent does not stop in time or does not stop cleanly.

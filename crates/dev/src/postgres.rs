@@ -199,7 +199,7 @@ impl Postgres {
         )
     }
 
-    /// Its data directory.
+    /// The server's data directory.
     pub fn pgdata(&self) -> PathBuf {
         self.folder.path().join("node-1/pgdata")
     }

@@ -94,7 +94,7 @@ pub fn postmaster(pgdata: &Path) -> Option<u32> {
 /// The resident memory of a process and its peak, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// What is resident now.
+    /// The current resident memory.
     pub now_bytes: u64,
     /// The most that was resident since the start, or since [`reset_peak`].
     pub peak_bytes: u64,

@@ -125,7 +125,7 @@ fn chosen(modules: &BTreeSet<String>, these: bool) -> Vec<String> {
     }
 }
 
-/// The outermost module of a file: its first folder, or its own name without the extension. A crate's root has none.
+/// The outermost module of a file: its first directory, or its own name without the extension. A crate's root has none.
 fn module(path: &str) -> Option<String> {
     let first = path.trim_start_matches('/').split('/').next()?;
     let name = first.split('.').next()?;

@@ -44,12 +44,12 @@ pub struct S3 {
     serving: JoinHandle<()>,
 }
 
-/// What happens to an upload.
+/// A fault that is injected into an upload.
 #[derive(Clone, Copy)]
 pub enum UploadFault {
-    /// It takes this long.
+    /// The upload takes this long.
     Slow(Duration),
-    /// It is refused permanently.
+    /// The upload is refused permanently.
     Forbidden,
 }
 
@@ -217,7 +217,7 @@ impl Moto {
     /// Starts the one that `SYNAPSEDB_TEST_MOTO` names, if any, with a bucket.
     ///
     /// # Errors
-    /// It cannot be run.
+    /// `moto_server` cannot be run.
     pub async fn start(bucket: &str) -> Result<Option<Self>> {
         let Some(program) = std::env::var_os("SYNAPSEDB_TEST_MOTO") else { return Ok(None) };
         let ports = PortBase::take(1)?;

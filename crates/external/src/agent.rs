@@ -35,7 +35,7 @@ pub(crate) const UNLOGGED: [(&str, &str); 7] = [
     ("track_activities", "off"),
 ];
 
-/// What the component needs of its agent.
+/// The component's dependencies on its agent.
 pub struct Agent {
     /// The membership.
     pub cluster: ClusterHandles,

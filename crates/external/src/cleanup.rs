@@ -54,7 +54,7 @@ pub(crate) async fn run(agent: &Arc<Agent>) {
     }
 }
 
-/// Whether it is an import or a link that has ended after its checks.
+/// Whether the job is an import or a link that has ended after its checks.
 pub(crate) fn has_remains(job: &Job) -> bool {
     [import::KIND, LINK].contains(&&*job.definition.kind)
         && job.state.is_finished()
@@ -89,7 +89,7 @@ pub(crate) async fn finish_earlier_link(agent: &Arc<Agent>, new: &Job) -> Result
     let earlier =
         table.all().rfind(|job| has_remains(job) && job.definition.queue == new.definition.queue);
     if let Some(job) = earlier.filter(|job| job.definition.kind == LINK) {
-        // Its remote server may no longer exist.
+        // The earlier link's remote server may no longer exist.
         let _ = finish(&Context::of(agent, &job.id)?).await;
     }
     Ok(())

@@ -35,7 +35,7 @@ pub struct LocalState {
     pub is_distributed: bool,
 }
 
-/// What a [`Reservation`] marks. A node has at most one of each kind.
+/// The kind of position that a [`Reservation`] marks. A node has at most one of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservationKind {
     /// The end of the last run that the node has used.
@@ -77,11 +77,11 @@ pub struct Plan {
 /// Everything that a node knows about one sequence.
 #[derive(Clone, Copy, Debug)]
 pub struct Allocation<'a> {
-    /// Its blocks.
+    /// The sequence's blocks.
     pub layout: Layout,
     /// The nodes.
     pub cluster: &'a Cluster,
-    /// Its state on this node.
+    /// The sequence's state on this node.
     pub local: LocalState,
     /// The reservations of all nodes.
     pub reservations: &'a [Reservation],

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::{COUNT, Shard};
 
 const SEED: u64 = 0x7A5B_2236_7996_DCFD;
-/// What hash partitioning adds to the hash of the first column, modulo [`COUNT`].
+/// The constant that hash partitioning adds to the hash of the first column, modulo [`COUNT`].
 const OFFSET: u32 = 35;
 
 /// The types of keys. Tables with keys of one type are co-located.

@@ -35,9 +35,9 @@ pub struct ShardMap {
 pub struct Transfer {
     /// The shards. If there are none, the transfer only ends the term of a node without shards.
     pub shards: ShardSet,
-    /// Their owner.
+    /// The shards' owner.
     pub from: NodeId,
-    /// Their next owner, which must be one of their replicas.
+    /// The shards' next owner, which must be one of their replicas.
     pub to: NodeId,
 }
 

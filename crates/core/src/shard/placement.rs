@@ -15,7 +15,7 @@ pub type Assignment = BTreeMap<NodeId, ShardSet>;
 /// The active members.
 pub type Members = BTreeMap<NodeId, Incarnation>;
 
-/// What one node has of a table.
+/// One node's replica of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     /// A reseeded node has other rows.
@@ -43,7 +43,7 @@ pub struct Placement {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placements(pub BTreeMap<String, Placement>);
 
-/// What must happen before the next step.
+/// The phase that must complete before the next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The new replicas receive their rows.

@@ -56,7 +56,7 @@ impl Schema {
 /// A partially stored table.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Table {
-    /// Its name in [`Placements`].
+    /// The table's name in [`Placements`].
     pub qualified: String,
     /// The column of the shard key.
     pub key: String,
@@ -84,32 +84,32 @@ impl Table {
 /// A column of a table.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Column {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// Whether it is a generated column.
+    /// Whether the column is generated.
     pub is_generated: bool,
-    /// Whether it is part of the primary key.
+    /// Whether the column is part of the primary key.
     pub is_primary: bool,
-    /// Its type as SQL, if that is built in or an enumeration.
+    /// The column's type as SQL, if that is built in or an enumeration.
     pub r#type: Option<String>,
     /// Whether `GROUP BY` may be unable to compare its values.
     #[serde(default)]
     pub lacks_equality: bool,
 }
 
-/// What a statement does with an object.
+/// How a statement uses an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Use {
-    /// It names a relation.
+    /// The statement names a relation.
     Read,
-    /// It writes to a relation.
+    /// The statement writes to a relation.
     Write,
-    /// It calls a routine.
+    /// The statement calls a routine.
     Call,
 }
 
-/// What that use requires.
+/// The requirement that follows from a statement's use of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Need {

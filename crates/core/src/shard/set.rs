@@ -30,7 +30,7 @@ impl Shard {
         (number < COUNT).then_some(Self(number))
     }
 
-    /// Its number.
+    /// The shard's number.
     pub fn get(self) -> u8 {
         self.0
     }
@@ -55,7 +55,7 @@ impl ShardSet {
         self.0.count_ones() as usize
     }
 
-    /// Whether it has no shard.
+    /// Whether the set contains no shards.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }

@@ -1,7 +1,7 @@
 //! Chooses shard keys from foreign keys, unique indexes and sizes.
 //!
 //! Columns that foreign keys connect form a group. The group that covers the most data becomes the key of its tables.
-//! Their other parents and children stay undistributed, and the choice is repeated for the remaining tables.
+//! Those tables' other parents and children stay undistributed, and the choice is repeated for the remaining tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub struct Candidate {
     pub bytes: u64,
     /// Whether a unique constraint would need a vote for every insert.
     pub needs_votes: bool,
-    /// Whether it is its table's key already.
+    /// Whether the column is already its table's key.
     pub is_key: bool,
 }
 

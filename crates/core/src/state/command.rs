@@ -28,7 +28,7 @@ pub enum Command {
         addresses: Addresses,
         /// PostgreSQL's identifier of its data directory; empty when not yet known.
         system_identifier: String,
-        /// Its `server_version_num`; zero when not yet known.
+        /// The node's `server_version_num`; zero when not yet known.
         postgres_version: u32,
     },
     /// A node's data is about to be copied: a new node with an unused ID, or a new incarnation of a known node.
@@ -89,7 +89,7 @@ pub enum Command {
     BeginTerm {
         /// The primary.
         node: NodeId,
-        /// Its epoch; if that has passed, the command is refused.
+        /// The primary's epoch; if that epoch has passed, the command is refused.
         epoch: Epoch,
         /// Where the previous primary's term ends in that node's stream.
         ends: BTreeMap<NodeId, Lsn>,
@@ -125,7 +125,7 @@ pub enum Command {
     PruneTerm {
         /// The term.
         id: Epoch,
-        /// Its end as the proposer knew it; if the term has ended since, it is kept.
+        /// The term's end as the proposer knew it; if the term has ended since, it is kept.
         end: Option<Lsn>,
     },
     /// Changes the [`DecisionLog`](crate::two_phase::DecisionLog), which Raft stores separately from the cluster state.
@@ -180,7 +180,7 @@ pub enum Command {
     RotateCa {
         /// The rotation that the proposer knew.
         expected: Option<Rotation>,
-        /// Its replacement.
+        /// The rotation that replaces it.
         next: Option<Rotation>,
     },
 }
@@ -214,7 +214,7 @@ impl Command {
     }
 }
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The state has changed.

@@ -67,7 +67,7 @@ pub enum Effect {
     Propose(Command),
 }
 
-/// What an apply worker does with a copy of the transaction.
+/// The action that an apply worker takes for a copy of the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyAction {
     /// Apply the changes, and commit with the copy's timestamp and position.

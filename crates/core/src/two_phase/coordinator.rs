@@ -61,7 +61,7 @@ enum Phase {
     Voting {
         participants: Vec<Participant>,
         votes: BTreeMap<NodeId, Vote>,
-        /// The voters that have not been asked.
+        /// The voters that have not been sent a vote request.
         reserve: BTreeSet<NodeId>,
     },
     /// The commit has been proposed.
@@ -74,8 +74,8 @@ enum Phase {
 impl Coordinator {
     /// Starts to coordinate a transaction that is prepared on its origin, which counts as the origin's vote.
     ///
-    /// Only the indispensable voters are asked, and as many of the `preferred` voters as complete every quorum. The
-    /// others are asked after a refusal or a delay, or immediately if the preferred voters do not suffice.
+    /// Only the indispensable voters are polled, and as many of the `preferred` voters as complete every quorum. The
+    /// others are polled after a refusal or a delay, or immediately if the preferred voters do not suffice.
     pub fn start(
         now: Timestamp,
         gid: Gid,

@@ -27,7 +27,7 @@ pub struct Commit {
     pub substitutes: Vec<NodeId>,
 }
 
-/// What a log contains about one transaction. A node's log may lag behind the leader's.
+/// The status of one transaction in a log. A node's log may lag behind the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status<'a> {
     /// The transaction can still commit or abort.

@@ -14,7 +14,7 @@ use crate::state::ClusterState;
 pub struct Proposal {
     /// The change of the log.
     pub command: Command,
-    /// What a [`Command::Commit`] requires of the cluster state. Other commands ignore it.
+    /// The condition that the cluster state must meet for a [`Command::Commit`]. Other commands ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
 }

@@ -32,7 +32,7 @@ pub struct Sweep {
     pub up: BTreeSet<NodeId>,
 }
 
-/// What to do with a decision.
+/// The pruning action for a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pruning {
     /// Keep it.

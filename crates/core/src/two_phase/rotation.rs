@@ -1,6 +1,6 @@
-//! Chooses the voters that a coordinator asks first. The choice affects only the cost and the latency of a commit.
+//! Chooses the voters that a coordinator polls first. The choice affects only the cost and the latency of a commit.
 //!
-//! A *survey* is a transaction that asks all voters. Those that accept it before its origin has committed it are
+//! A *survey* is a transaction that polls all voters. Those that accept it before its origin has committed it are
 //! *prompt*, and take turns until the next survey. A distant, lagging or lost node therefore delays few commits.
 
 use crate::ids::NodeId;
@@ -32,7 +32,7 @@ impl VoterRotation {
         self.prompt.clone()
     }
 
-    /// The time after which the remaining voters are asked.
+    /// The time after which votes are requested from the remaining voters.
     pub fn delay_ms(&self) -> u64 {
         (self.usual_us * DELAY_FACTOR / 1000).clamp(DELAY_MS_MIN, DELAY_MS_MAX)
     }

@@ -18,7 +18,7 @@ pub struct Scenario {
     /// The origins of T and R.
     pub origins: &'static [usize],
     pub scope: Scope,
-    /// The voters that T and R ask first. Without one, a transaction asks all voters immediately.
+    /// The voters that T and R poll first. Without one, a transaction polls all voters immediately.
     pub preferred: &'static [usize],
     /// Whether the global transactions update the row. Otherwise they insert into a table without a key, where neither
     /// locks nor versions protect them.

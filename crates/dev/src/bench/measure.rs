@@ -60,7 +60,7 @@ pub(super) async fn drain_single(
     Ok(drained)
 }
 
-/// What one large transaction does, in the order in which they are measured.
+/// The kinds of large transaction, in the order in which they are measured.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Large {
     /// Inserts all rows.

@@ -32,7 +32,7 @@ pub(super) enum System {
     },
 }
 
-/// What is paused while transactions accumulate.
+/// The part of replication that is paused while transactions accumulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pause {
     /// The receiving side only.

@@ -21,13 +21,13 @@ pub(super) const PROCESSED: &str = "number of transactions actually processed: "
 /// How long the receivers may take to catch up.
 const CATCH_UP: Duration = Duration::from_secs(120);
 
-/// What a writer achieved.
+/// A writer's results.
 pub(super) struct Written {
-    /// Its transactions per second.
+    /// The writer's transactions per second.
     pub(super) per_second: f64,
     /// The CPU time of the processes on the replication path, from the start until the receivers had caught up.
     pub(super) parts: Vec<(&'static str, f64)>,
-    /// Its transactions.
+    /// The writer's transaction count.
     pub(super) transactions: u64,
     /// How long after the end of the load the receivers had caught up.
     pub(super) behind_s: f64,

@@ -68,7 +68,7 @@ impl Logged {
     }
 }
 
-/// What the tables must hold after exactly these transactions, whose steps are in their order.
+/// The expected table contents after exactly these transactions, whose steps are in their order.
 pub(super) fn tables(log: &[Logged]) -> Tables {
     let mut writes: BTreeMap<(bool, i32), Vec<(Version, Left)>> = BTreeMap::new();
     for logged in log {

@@ -41,7 +41,7 @@ const LOOK: Duration = Duration::from_millis(3);
 /// How many violations are reported.
 const TOLD: usize = 5;
 
-/// What the writers do.
+/// The writers' workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     /// Writers on every node, fewer than 100.

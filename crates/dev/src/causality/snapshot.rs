@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail};
 
-/// What a reader sees in one statement.
+/// The query that reads a reader's snapshot in one statement.
 pub(super) const SQL: &str = include_str!("snapshot.sql");
 
 /// The snapshot of one reader.

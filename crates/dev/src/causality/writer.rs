@@ -20,7 +20,7 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of steps in a transaction.
 pub(super) const STEPS_MAX: usize = 4;
 
-/// What a writer knows of its transactions.
+/// A writer's record of its transactions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Account {
     pub acknowledged: BTreeSet<i64>,

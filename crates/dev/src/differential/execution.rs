@@ -11,7 +11,7 @@ use super::target::Target;
 const FAILURES_MAX: usize = 50;
 const IN_FAILED_TRANSACTION: &str = "25P02";
 
-/// What happened in a scenario.
+/// The record of a scenario's execution.
 #[derive(Default)]
 pub(super) struct Execution {
     /// The steps that ran, with the plain server's responses.

@@ -8,7 +8,7 @@ use super::refusals::FEATURE_NOT_SUPPORTED;
 /// The number of differing rows that a failure shows.
 const SHOWN_ROWS_MAX: usize = 6;
 
-/// What went wrong. Shrinking preserves it.
+/// The kind of failure. Shrinking preserves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Symptom {
     /// The cluster and the plain server returned different SQLSTATEs.
@@ -33,7 +33,7 @@ pub enum Symptom {
 /// A difference between the cluster and a plain server, or between nodes.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// What went wrong.
+    /// The kind of failure.
     pub symptom: Symptom,
     /// The evidence.
     pub detail: String,

@@ -15,9 +15,9 @@ pub(super) const REFUSED_PERCENT_MAX: usize = 5;
 pub struct Counts {
     /// Query strings. Transaction control is not counted.
     pub statements: usize,
-    /// Those that failed with the same SQLSTATE on both sides.
+    /// The statements that failed with the same SQLSTATE on both sides.
     pub errors: usize,
-    /// Those that wrote or returned at least one row.
+    /// The statements that wrote or returned at least one row.
     pub with_rows: usize,
 }
 

@@ -10,7 +10,7 @@ const LISTS_LAST: i64 = 400;
 /// The first operation number of the banking clients.
 const BANKING_FROM: i64 = 1 << 40;
 
-/// What an operation does. Its number decides that, and is the value that it writes.
+/// The kind of an operation. The operation's number determines the kind, and is the value that it writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Insert,

@@ -36,7 +36,7 @@ impl Deref for HostCluster {
 }
 
 impl HostCluster {
-    /// What [`HostCluster::new`] needs.
+    /// The prerequisites of [`HostCluster::new`].
     pub const REQUIREMENTS: &'static str =
         "separate hosts need root, iproute2, e2fsprogs, and TUN and loop devices";
 

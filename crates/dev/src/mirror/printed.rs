@@ -54,7 +54,7 @@ pub(super) const EXPECTED: [(&str, &str); 8] = [
     ("sequence", "another error, since the catalogs belong to the agent's role"),
 ];
 
-/// What must be the same on a plain server.
+/// The output that must be the same on a plain server.
 pub(super) fn comparable(printed: &Printed) -> Printed {
     let is_own = |line: &str| OWN_LINES.iter().any(|own| line.contains(own));
     let strip = |text: &String| {

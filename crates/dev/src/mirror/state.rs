@@ -1,4 +1,4 @@
-//! What a node holds: objects, rows, sequences and roles, each by its name.
+//! A node's state: objects, rows, sequences and roles, each by its name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +16,7 @@ const SEQUENCES: &str = include_str!("sequences.sql");
 /// The users' roles.
 const ROLES: &str = include_str!("roles.sql");
 
-/// What is compared.
+/// The kind of item that is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// An object, as `pg_dump` would re-create it.
@@ -58,7 +58,7 @@ pub(super) async fn take(programs: &Path, server: &Server) -> Result<State> {
     for table in session.rows(TABLES).await.context("list the tables")? {
         let (name, rows) = match session.rows(&table).await {
             Ok(told) => told.concat().split_once('|').map(|(a, b)| (a.to_owned(), b.to_owned())),
-            // Its name appears in the statement.
+            // The table's name appears in the statement.
             Err(error) => Some((table, words(&error))),
         }
         .context("a digest without a name")?;
@@ -118,7 +118,7 @@ fn heading(line: &str) -> Option<String> {
     Some(format!("{kind} {schema}.{name}"))
 }
 
-/// What differs between nodes, by kind, with what each node has.
+/// The differences between nodes, by kind, with each node's value.
 pub(super) fn differences(states: &[(String, State)]) -> BTreeMap<Kind, Vec<String>> {
     let names: BTreeSet<_> = states.iter().flat_map(|(_, state)| state.keys()).collect();
     let mut differing: BTreeMap<Kind, Vec<String>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What the dashboards show.
+//! The contents of the dashboards.
 
 use super::{Dashboard, Panel, Query};
 

@@ -33,7 +33,7 @@ pub struct Panel {
     pub title: &'static str,
     /// Grafana's name of the unit.
     pub unit: &'static str,
-    /// What is drawn.
+    /// The queries that are plotted.
     pub queries: &'static [Query],
 }
 
@@ -51,7 +51,7 @@ pub struct Dashboard {
 /// An alerting rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Alert {
-    /// Its name, which is the heading of its section in the manual, too.
+    /// The alert's name, which is also the heading of its section in the manual.
     pub name: &'static str,
     /// The monitored expression, which has data on every healthy cluster unless `quiet` gives a reason.
     pub watched: &'static str,

@@ -50,7 +50,7 @@ struct Outcomes {
     rolled_back: BTreeSet<i64>,
 }
 
-/// What a client has observed since the last check.
+/// A client's observations since the last check.
 #[derive(Default)]
 struct Interval {
     longest_pause: Duration,

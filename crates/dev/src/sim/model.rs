@@ -31,12 +31,12 @@ pub struct Rules {
     pub sums: bool,
 }
 
-/// What a transaction did to one row.
+/// A transaction's change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowChange {
     /// Which row.
     pub key: Key,
-    /// What was done.
+    /// The effect on the row.
     pub effect: Effect,
     /// The row after the change.
     pub row: Option<Row>,
@@ -51,11 +51,11 @@ pub struct RowChange {
 pub struct Transaction {
     /// The writer and the commit time.
     pub version: RowVersion,
-    /// What the writer had seen of the other nodes.
+    /// The other nodes' transactions that the writer had seen.
     pub seen: VersionVector,
-    /// What it did to rows.
+    /// The transaction's row changes.
     pub changes: Vec<RowChange>,
-    /// Whether it truncated the table.
+    /// Whether the transaction truncated the table.
     pub truncates: bool,
 }
 
@@ -101,7 +101,7 @@ impl Transaction {
         }
     }
 
-    /// Its position.
+    /// The transaction's position.
     pub fn position(&self) -> (NodeId, Lsn) {
         (self.version.origin, self.version.lsn)
     }

@@ -96,13 +96,13 @@ pub(super) struct Node {
     members: Vec<NodeId>,
     rigging: Rigging,
     pub replica: Replica,
-    /// What has been committed and applied here, including the node's own transactions.
+    /// The transactions that have been committed and applied here, including the node's own transactions.
     pub applied: VersionVector,
     durable: (Durable, VersionVector),
     pub spools: BTreeMap<NodeId, Spool>,
-    /// What each member no longer needs.
+    /// The transactions that each member no longer needs.
     acknowledged: BTreeMap<NodeId, VersionVector>,
-    /// What every further transaction of an origin will have seen.
+    /// The transactions that every further transaction of an origin will have seen.
     seen: BTreeMap<NodeId, VersionVector>,
     pub clock_offset_us: i64,
     /// The latest commit time here.
@@ -209,7 +209,7 @@ impl Node {
         self.spools.values_mut().for_each(|spool| spool.synced = spool.end().0);
     }
 
-    /// What this node no longer needs from its peers, because it is durable in its rows and in its spools.
+    /// The transactions that this node no longer needs from its peers, because they are durable in its rows and spools.
     fn own_acknowledged(&self) -> VersionVector {
         let durable = |origin: NodeId| {
             let synced = self.spools.get(&origin).map_or(0, |spool| spool.synced);

@@ -34,7 +34,7 @@ impl Plain {
         }
     }
 
-    /// What a reader sees.
+    /// The rows that a reader sees.
     pub fn shown(&self) -> Rows {
         self.rows.iter().map(|(key, (_, row))| (*key, *row)).collect()
     }

@@ -28,7 +28,7 @@ struct Known {
 /// Why a write leaves no row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Fate {
-    /// It lost a unique value to a later write on another row.
+    /// The write lost a unique value to a later write on another row.
     killed: bool,
     /// A truncate had seen it.
     truncated: bool,
@@ -61,7 +61,7 @@ struct Stored {
     deciders: BTreeMap<Part, Decider>,
 }
 
-/// What survives a crash: the rows.
+/// The state that survives a crash: the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Durable(BTreeMap<Key, Stored>);
 
@@ -93,7 +93,7 @@ impl Replica {
         Self { rules, breakage, rows: Durable::default(), known: BTreeMap::new() }
     }
 
-    /// What a reader sees.
+    /// The rows that a reader sees.
     pub fn shown(&self) -> Rows {
         let shown =
             self.rows.0.iter().map(|(key, stored)| Some((*key, stored.shown(&self.rules)?)));

@@ -13,7 +13,7 @@ use super::node::{Answer, Node, Request, Rigging};
 use super::replica::{Breakage, Replica};
 use super::statement::{Statement, committed};
 
-/// What is simulated.
+/// The simulation's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// How many nodes.
@@ -26,9 +26,9 @@ pub struct Config {
     pub values: i64,
     /// The policy of the table; `None` lets the seed choose.
     pub rules: Option<Rules>,
-    /// What is left out of the engine on purpose.
+    /// The mechanisms that are deliberately omitted from the engine.
     pub breakage: Breakage,
-    /// What is left out of the nodes on purpose.
+    /// The mechanisms that are deliberately omitted from the nodes.
     pub rigging: Rigging,
     /// After how many applied transactions a node is compared with the definition.
     pub check_every: usize,
@@ -104,7 +104,7 @@ struct World<'c> {
 /// Runs the world of a seed to its end.
 ///
 /// # Errors
-/// What was violated, and when.
+/// The property that was violated, and when.
 pub fn run(seed: u64, config: &Config) -> Result<Report, String> {
     let mut chance = Chance::new(seed);
     let all = Rules::all();

@@ -1,12 +1,12 @@
 //! The invariants of ARCHITECTURE.md that can be read off the source: `core` is pure, `pg` knows no cluster, every
-//! component says where it runs, every SQL file is used.
+//! component states where it runs, every SQL file is used.
 
 use std::collections::BTreeSet;
 
 use super::lexer::{self, has_word};
 use super::{Finding, Source};
 
-/// What `core` has no business with: IO, clocks, chance, and order that differs from run to run.
+/// Features that `core` must not use: I/O, clocks, randomness, and order that differs from run to run.
 const IMPURE: [&str; 12] = [
     "tokio",
     "std::fs",
@@ -23,7 +23,7 @@ const IMPURE: [&str; 12] = [
 ];
 /// The crates that are a single component.
 const COMPONENT_CRATES: [&str; 3] = ["crates/backup/", "crates/replication/", "crates/router/"];
-/// What `pg` may know of `core`.
+/// The modules of `core` that `pg` may use.
 const PG_MAY_USE: [&str; 3] = ["lsn", "time", "change"];
 
 /// The rules of one file.
@@ -127,7 +127,7 @@ pub(super) fn sql_is_included(files: &[Source]) -> Vec<Finding> {
     unused.map(|file| file.at(0, "no include_str! names this file: use it or delete it")).collect()
 }
 
-/// A relative path from a folder, without `.` and `..`.
+/// A relative path from a directory, without `.` and `..`.
 pub(super) fn resolve(folder: &str, path: &str) -> String {
     let mut parts: Vec<&str> = folder.split('/').filter(|part| !part.is_empty()).collect();
     for part in path.split('/') {

@@ -10,7 +10,7 @@ const DECISIONS: &str = "docs/decisions/";
 /// Paths that mean something on one machine only. In two parts, or this file would be its own finding.
 const MACHINE: [&str; 3] = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/fa", "rm/")];
 
-/// No text names a directory of one machine, nor the home of whoever checks.
+/// No text names a directory of one machine, nor the home directory of the user who runs the check.
 pub(super) fn no_machine_paths(file: &Source) -> Vec<Finding> {
     let home = std::env::var("HOME").map(|home| format!("{}/", home.trim_end_matches('/')));
     let home = home.ok().filter(|home| home.len() > 2);
@@ -57,7 +57,7 @@ pub(super) fn links(files: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// The decision records are numbered from 001 without a gap and say context, decision and cost.
+/// The decision records are numbered from 001 without a gap and state the context, decision and cost.
 pub(super) fn decisions(files: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let records = files.iter().filter(|file| file.path.starts_with(DECISIONS));

@@ -1,8 +1,8 @@
-//! Layers: a folder whose `mod.rs` lists its modules from the lowest to the highest keeps to that order.
+//! Layers: a directory whose `mod.rs` lists its modules from the lowest to the highest keeps to that order.
 //!
 //! The list is a line of the module's documentation, ``**Layers:** `wire` ← `pool` · `route` ← `session` ``: a module
-//! may name what stands left of an arrow before it. Those with a dot between them do not know each other, and nobody
-//! names what the `mod.rs` itself defines: it stands above them all.
+//! may use the modules left of an arrow before it. Modules separated by a dot do not use each other, and no module
+//! uses the items that `mod.rs` itself defines: `mod.rs` is above all layers.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ const MARK: &str = "**Layers:**";
 /// Modules that may know everything.
 const FREE: [&str; 2] = ["tests", "testing"];
 
-/// A folder with a list.
+/// A directory with a list of layers.
 struct Layered<'a> {
     face: &'a Source,
-    /// Its module path from the root of its crate.
+    /// The directory's module path from the root of its crate.
     path: Vec<String>,
     /// How high each module stands.
     height: BTreeMap<String, usize>,
@@ -137,7 +137,7 @@ fn up(module: &[String]) -> Vec<String> {
     module[..module.len().saturating_sub(1)].to_vec()
 }
 
-/// Whether what stands at `at` says in `pub(in …)` who may see something: that is no use of it.
+/// Whether the path at `at` specifies visibility in `pub(in …)`, which does not count as a use of the module.
 fn is_visibility(text: &[(usize, char)], at: usize) -> bool {
     let before: String = text[at.saturating_sub(4)..at].iter().map(|(_, c)| *c).collect();
     before == "(in "

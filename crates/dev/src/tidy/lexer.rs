@@ -10,11 +10,11 @@ pub(super) struct Code {
 
 /// A function with a body.
 pub(super) struct Function {
-    /// Its name.
+    /// The function's name.
     pub name: String,
-    /// Its first line, from 0.
+    /// The function's first line, from 0.
     pub first: usize,
-    /// Its last line.
+    /// The function's last line.
     pub last: usize,
 }
 

@@ -1,7 +1,7 @@
 //! Tidy: the style rules and architecture invariants that a program can check, run by `cargo dev check` and as a test.
 //!
-//! A rule is a function from the files of the tree to findings. It looks at text, not at a syntax tree: what it
-//! cannot see is left to the reviewer, and STYLE.md says which rules those are.
+//! A rule is a function from the files of the tree to findings. It inspects text, not a syntax tree: anything it
+//! cannot detect is left to the reviewer, and STYLE.md specifies which rules those are.
 
 mod architecture;
 mod catalog_writes;
@@ -24,9 +24,9 @@ const SKIPPED: [&str; 6] =
 /// A file of the tree.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// Its path from the root, with slashes.
+    /// The file's path from the root, with slashes.
     pub path: String,
-    /// Its text.
+    /// The file's text.
     pub text: String,
 }
 
@@ -37,7 +37,7 @@ pub struct Finding {
     pub path: String,
     /// The line, from 1; 0 when the whole file is meant.
     pub line: usize,
-    /// What is wrong and what to do.
+    /// The problem and how to fix it.
     pub message: String,
 }
 
@@ -61,12 +61,12 @@ impl Source {
         self.path.rsplit('/').next().unwrap_or(&self.path)
     }
 
-    /// The folder, without the last slash.
+    /// The directory, without the last slash.
     fn folder(&self) -> &str {
         self.path.rsplit_once('/').map_or("", |(folder, _)| folder)
     }
 
-    /// Whether it is Rust source.
+    /// Whether the file is Rust source.
     fn is_rust(&self) -> bool {
         self.path.ends_with(".rs")
     }

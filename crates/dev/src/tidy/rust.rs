@@ -9,7 +9,7 @@ const FILE_LINES_MAX: usize = 1_000;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Characters of a line.
 const LINE_CHARS_MAX: usize = 120;
-/// Names that say nothing of what is inside.
+/// Names that do not describe a module's contents.
 const GRAB_BAGS: [&str; 6] = ["utils", "helpers", "common", "misc", "manager", "types"];
 
 /// Everything that is wrong with one Rust file.
@@ -65,7 +65,7 @@ fn lines(file: &Source, code: &Code) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (number, line) in file.text.lines().enumerate() {
         let length = line.chars().count();
-        // An expected text of a test is one literal, which cannot be broken without changing what it says.
+        // An expected text of a test is one literal, which cannot be broken without changing its value.
         let expected = file.name() == "tests.rs"
             && !line.trim_start().starts_with("//")
             && code.lines.get(number).is_some_and(|code| code.trim().len() <= LINE_CHARS_MAX);

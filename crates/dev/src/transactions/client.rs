@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 /// The time after which a client stops waiting for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a client knows about its transaction.
+/// The outcome of a transaction as known to its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The transaction has committed.

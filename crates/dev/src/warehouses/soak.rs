@@ -16,7 +16,7 @@ use crate::{Binary, eventually, transactions};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const READ_INTERVAL: Duration = Duration::from_millis(200);
-/// What each router must complete with each combination of versions.
+/// The work that each router must complete with each combination of versions.
 const STAGE_COMMITS: u64 = 100;
 const STAGE_READS: u64 = 3;
 const INCIDENTS: &str =

@@ -13,7 +13,7 @@ use crate::tables;
 
 const SECTIONS: [&str; 2] = ["pre-data", "post-data"];
 const CLEAN: [&str; 3] = ["--schema-only", "--clean", "--if-exists"];
-/// What `--clean` keeps, or drops together with a table.
+/// The drop commands for objects that `--clean` keeps, or drops together with a table.
 const NOT_DROPPED: [&str; 5] =
     ["DROP EXTENSION", "DROP INDEX", "DROP POLICY", "DROP RULE", "DROP SCHEMA"];
 

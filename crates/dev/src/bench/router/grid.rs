@@ -13,7 +13,7 @@ use crate::binary::Binary;
 
 /// How long an idle process is observed.
 const IDLE: Duration = Duration::from_secs(3);
-/// The key of the router's configuration that says how many single-threaded loops it has.
+/// The key of the router's configuration that specifies how many single-threaded loops it has.
 const WORKERS: &str = "workers";
 
 /// The cost of one point on one route.

@@ -168,7 +168,7 @@ impl Proxy {
         &self.server
     }
 
-    /// Its process.
+    /// The proxy's process ID.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }

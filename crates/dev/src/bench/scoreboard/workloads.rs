@@ -6,7 +6,7 @@ pub(super) struct Workload {
     pub(super) script: &'static str,
     /// The `PGOPTIONS` of SynapseDB's clients.
     pub(super) settings: &'static str,
-    /// What SynapseDB runs first. Its effect lasts, so these workloads come last.
+    /// The SQL that SynapseDB runs first. Its effect lasts, so these workloads come last.
     pub(super) preparation: Option<&'static str>,
 }
 

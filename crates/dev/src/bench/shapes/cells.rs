@@ -3,7 +3,7 @@
 /// One row of the grid.
 pub(super) struct Cell {
     pub(super) name: &'static str,
-    /// What the size counts.
+    /// The quantity that the size counts.
     pub(super) dimension: &'static str,
     pub(super) usual_size: u32,
     pub(super) workload: fn(u32) -> Workload,

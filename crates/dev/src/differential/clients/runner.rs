@@ -20,7 +20,7 @@ use crate::differential::failure::{Failure, Symptom};
 pub struct Difference {
     /// The steps that ran.
     pub schedule: Schedule,
-    /// What differed.
+    /// The difference that was found.
     pub failure: Failure,
     /// The failing step, or `None` if only the final table contents differed.
     pub(super) step: Option<Step>,

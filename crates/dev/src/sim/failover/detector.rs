@@ -34,7 +34,7 @@ pub(super) struct Heartbeat {
     pub confirmed: BTreeMap<Epoch, Lsn>,
 }
 
-/// What a node knows of all nodes. The times are on its own clock.
+/// One node's view of all nodes. The times are on its own clock.
 #[derive(Default)]
 pub(super) struct Detector {
     pub started_ms: u64,

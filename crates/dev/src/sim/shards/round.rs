@@ -28,12 +28,12 @@ struct State {
     decoded: u8,
     acknowledged: u8,
     pushed: u8,
-    /// What A's apply worker has skipped, and what A's WAL records of that.
+    /// The position up to which A's apply worker has skipped, and the progress that A's WAL records.
     skipped: u8,
     progress: u8,
-    /// What was acknowledged when A's transaction started.
+    /// The acknowledged position when A's transaction started.
     required: Option<u8>,
-    /// What B decodes before it responds.
+    /// The position up to which B decodes before it responds.
     sampled: Option<u8>,
     target: Option<u8>,
     vector: Option<u8>,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::schedule::Schedule;
 
-/// What went wrong. Shrinking preserves it.
+/// The kind of anomaly. Shrinking preserves it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anomaly {
     /// A statement ended although a plain server makes it wait for a lock.

@@ -1,4 +1,4 @@
-//! What the sessions of a schedule sent and received, and in which order.
+//! The ordered history of the requests and responses of a schedule's sessions.
 
 use std::fmt;
 
