@@ -15,7 +15,7 @@ use synapsedb_pg::Config;
 /// The oldest remote server.
 const VERSION_MIN: u32 = 12;
 
-/// What the operator has asked for.
+/// The operator's request.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Request {
     /// The ID of the job.
@@ -26,7 +26,7 @@ pub struct Request {
     pub password: Option<String>,
     /// The database of the cluster; by default, the main one.
     pub database: Option<String>,
-    /// What to do.
+    /// The task to perform.
     pub task: Task,
 }
 
@@ -53,7 +53,7 @@ pub struct ImportOptions {
 /// The options of a link.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct LinkOptions {
-    /// Its name.
+    /// The link's name.
     pub name: String,
     /// Whether tables without a primary key are linked for inserts.
     pub allows_keyless: bool,

@@ -54,7 +54,7 @@ async fn run(links: Arc<Links>, step: Assignment) -> Result<String, StepError> {
     })
 }
 
-/// What remains if the job ends in this step.
+/// Describes the state that remains if the job ends in this step.
 fn consequence(step: &Assignment) -> &'static str {
     match &*step.job.definition.kind {
         _ if step.attempt().step == 0 => "Nothing was changed.",

@@ -14,9 +14,9 @@ use crate::config::AgentConfig;
 /// How a node takes part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Participation {
-    /// It votes and sends heartbeats.
+    /// The node votes and sends heartbeats.
     Full,
-    /// It votes but sends no heartbeats, because it serves no clients.
+    /// The node votes but sends no heartbeats, because it serves no clients.
     VoteOnly,
 }
 

@@ -12,7 +12,7 @@ use crate::client::health;
 use crate::client::progress::Progress;
 use crate::layout::{self, Cluster};
 
-/// What [`run`] has removed.
+/// The kind of object that [`run`] has removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
     /// A member.

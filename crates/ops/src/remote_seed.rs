@@ -48,7 +48,7 @@ const DETAILS: &str = "seed.details";
 /// The service that receives the current activity of a copy, every [`REPORT_INTERVAL`].
 pub(crate) const ACTIVITY: &str = "seed.activity";
 
-/// What a copy needs from its source in addition to the server and the spools.
+/// The information that a copy needs from its source in addition to the server and the spools.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SourceDetails {
     /// The password of the agent's role.

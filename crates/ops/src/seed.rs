@@ -52,7 +52,7 @@ pub struct Plan<'a> {
     pub await_spooled: &'a dyn Fn(Lsn, &mut dyn Progress) -> Result<()>,
 }
 
-/// What the other nodes have received from the node's earlier incarnations.
+/// The other nodes' progress in receiving from the node's earlier incarnations.
 #[derive(Clone, Copy, Debug)]
 pub struct EarlierIncarnations {
     /// The WAL of the copy must continue after this position.
@@ -231,7 +231,7 @@ async fn begin_replication(
     let (from, dir, limits) =
         (database.spool_dir(spools), database.spool_dir(&replication.spool_dir), replication.spool);
     if !database.id.is_main() && !from.exists() {
-        // It has been dropped during the copy.
+        // The database has been dropped during the copy.
         return Ok(Vec::new());
     }
     tokio::task::block_in_place(|| seed::copy_spools(&from, &dir, identity, limits))

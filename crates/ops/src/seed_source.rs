@@ -50,7 +50,7 @@ pub struct Seeding<'a> {
 /// A backup whose node still archives its WAL.
 pub struct Backup {
     store: Store,
-    /// Its description.
+    /// The backup's description.
     pub record: Record,
 }
 

@@ -30,7 +30,7 @@ const MANIFEST_PIECE: usize = 1 << 20;
 pub enum BackupChunk {
     /// A tar archive begins: the data directory, or a tablespace (`NNN.tar`).
     Archive {
-        /// Its name.
+        /// The archive's name.
         name: String,
     },
     /// The manifest begins; the following data belongs to it.

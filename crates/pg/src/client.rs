@@ -24,7 +24,7 @@ pub struct Client {
     config: Config,
     /// The statements of [`Client::query_again`].
     prepared: Mutex<HashMap<&'static str, Statement>>,
-    /// Its sender is dropped when the connection ends.
+    /// This channel's sender is dropped when the connection ends.
     open: watch::Receiver<()>,
 }
 

@@ -24,15 +24,15 @@ pub enum Host {
 pub struct Config {
     /// The server's address.
     pub host: Host,
-    /// Its port; for a unix socket the number in the socket's file name.
+    /// The server's port; for a unix socket the number in the socket's file name.
     pub port: u16,
     /// The role to log in as.
     pub user: String,
-    /// The role's password, if the server asks for one.
+    /// The role's password, if the server requests one.
     pub password: Option<String>,
     /// The database.
     pub database: String,
-    /// What `pg_stat_activity.application_name` shows.
+    /// The name shown in `pg_stat_activity.application_name`.
     pub application_name: String,
     /// The limit for opening, TLS, authentication and start-up together, in milliseconds.
     pub connect_timeout_ms: u64,

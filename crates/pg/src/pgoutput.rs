@@ -16,11 +16,11 @@ use synapsedb_core::time::Timestamp;
 pub enum Message<'a> {
     /// A transaction begins.
     Begin {
-        /// Where its commit record begins (`final_lsn`): the identity of the transaction on its server.
+        /// Where the transaction's commit record begins (`final_lsn`): the identity of the transaction on its server.
         commit_lsn: Lsn,
-        /// When it was committed.
+        /// The commit timestamp.
         commit_time: Timestamp,
-        /// Its transaction id.
+        /// The transaction ID.
         xid: u32,
     },
     /// The transaction is complete.
@@ -43,20 +43,20 @@ pub enum Message<'a> {
     Relation(Relation),
     /// A type that is not built in.
     Type {
-        /// Its OID.
+        /// The type's OID.
         id: u32,
-        /// Its schema.
+        /// The type's schema.
         schema: &'a str,
-        /// Its name.
+        /// The type's name.
         name: &'a str,
     },
     /// Rows changed.
     Change(Change<'a>),
     /// A message written by `pg_logical_emit_message`.
     LogicalMessage {
-        /// Whether it belongs to the enclosing transaction; other messages appear between transactions.
+        /// Whether the message belongs to the enclosing transaction; other messages appear between transactions.
         transactional: bool,
-        /// Its position in the WAL.
+        /// The message's position in the WAL.
         lsn: Lsn,
         /// The writer's prefix.
         prefix: &'a str,
@@ -88,7 +88,7 @@ pub enum Peek<'a> {
     Truncate(RelationIds<'a>),
     /// A logical message.
     LogicalMessage {
-        /// Whether it belongs to the transaction around it.
+        /// Whether the message belongs to the enclosing transaction.
         transactional: bool,
     },
 }

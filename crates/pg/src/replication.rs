@@ -123,7 +123,7 @@ fn only_row(doing: &str, rows: Result<Vec<Row>>) -> Result<Row> {
     rows.pop().ok_or_else(|| Error::protocol(format!("{doing}: the server returned no rows")))
 }
 
-/// What a stream carries in addition to rows, and in which format.
+/// The content that a stream carries in addition to rows, and the stream's format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StreamOptions {
     /// Logical messages.

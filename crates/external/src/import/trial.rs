@@ -1,4 +1,4 @@
-//! Asks the servers whether the import would succeed, in transactions that are rolled back.
+//! Checks on the servers whether the import would succeed, in transactions that are rolled back.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

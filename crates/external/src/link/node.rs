@@ -1,4 +1,4 @@
-//! What every node does for a link, at the request of the link's node.
+//! The work that every node does for a link, at the request of the link's node.
 
 use std::sync::Arc;
 

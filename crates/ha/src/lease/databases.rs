@@ -13,7 +13,7 @@ use synapsedb_core::version::VersionVector;
 
 use super::member::Member;
 
-/// What each member had received after the previous lease had ended.
+/// The positions that each member had received after the previous lease had ended.
 pub(super) struct DatabaseReports(BTreeMap<NodeId, DatabasePositions>);
 
 impl DatabaseReports {
@@ -24,7 +24,7 @@ impl DatabaseReports {
         limit: Duration,
     ) -> Result<Self> {
         let mut reports = BTreeMap::new();
-        // A running origin keeps publishing, so the nodes that must have its position are asked after it.
+        // A running origin keeps publishing, so the nodes that must have its position are queried after it.
         nodes.sort_by_key(|node| (*node == member.me, !origins.contains(node)));
         for node in nodes {
             let report = if origins.contains(&node)
@@ -63,7 +63,7 @@ impl DatabaseReports {
         Ok(ends)
     }
 
-    /// What the new primary must apply of `origins`: up to the ends of their terms, or else all that was reported.
+    /// The new primary's apply target for `origins`: the ends of their terms, or else everything that was reported.
     pub(super) fn target(&self, member: &Member, origins: &[NodeId]) -> DatabasePositions {
         let (state, mut all) = (member.raft.state(), DatabasePositions::new());
         for (id, database) in &state.databases.existing {

@@ -67,7 +67,7 @@ pub(super) enum EpochError {
     Unknown(Epoch),
 }
 
-/// What this member has promised, and the epoch and primary of its latest permit.
+/// This member's promises, and the epoch and primary of its latest permit.
 #[derive(Default)]
 struct LeaseState {
     promises: Promises,

@@ -1,4 +1,4 @@
-//! What `synapsedb import` and `synapsedb link` have in common.
+//! Code shared by `synapsedb import` and `synapsedb link`.
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ pub(super) fn submit(cluster: &Cluster, route: &str, body: &Value) -> Result<Str
 pub(super) fn cancel(cluster: &Cluster, id: &str) -> Result<()> {
     api::post_to_any(cluster, &format!("/jobs/{id}/cancel"), &json!({}))?;
     job::follow(cluster, id)?;
-    // It can outlast one request.
+    // The cleanup can outlast one request.
     let clean_up = || submit(cluster, &format!("/external/{id}/cleanup"), &json!({}));
     (0..4)
         .fold(clean_up(), |result, _| result.or_else(|_| clean_up()))

@@ -9,7 +9,7 @@ use super::output::{self, field};
 /// The number of tables that are listed per cause.
 const TABLES_SHOWN: usize = 3;
 
-/// What quarantined changes have in common: their kind, the SQLSTATE, and the reason without its variable parts.
+/// The grouping key of quarantined changes: their kind, the SQLSTATE, and the reason without its variable parts.
 type Cause = (String, String, String);
 
 /// The changes of one cause.

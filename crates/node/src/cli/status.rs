@@ -38,7 +38,7 @@ pub(super) struct Report {
     pub(super) warnings: Vec<String>,
     /// Information that does not affect the verdict and is not a risk to the data.
     pub(super) notes: Vec<String>,
-    /// What the operator can do about the problems.
+    /// Actions that the operator can take to address the problems.
     pub(super) hints: Vec<String>,
     pub(super) data: String,
     pub(super) cluster_id: String,
@@ -58,7 +58,7 @@ pub(super) struct Report {
     pub(super) verification: Option<Value>,
 }
 
-/// What is known of a node.
+/// The known state of a node.
 #[derive(Debug, Serialize)]
 pub(super) struct NodeReport {
     pub(super) id: u16,
@@ -83,7 +83,7 @@ pub(super) struct NodeReport {
     /// Whether the node has not caught up with a running member.
     #[serde(skip)]
     pub(super) lags: bool,
-    /// What blocks replication, one sentence per origin.
+    /// The reasons why replication is blocked, one sentence per origin.
     pub(super) stuck: Vec<String>,
     /// The problems of a node that is nevertheless ready.
     pub(super) warnings: Vec<String>,

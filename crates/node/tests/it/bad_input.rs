@@ -332,7 +332,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
         two.shows("select count(*) from halved", &["2000"]).await
     })
     .await;
-    // Its server may have finished what the killed agent had sent, before the new one reads its spool.
+    // Node 2's server may have finished the work that the killed agent had sent, before the new agent reads its spool.
     eventually("node 2 tells of the broken file", NOTICED, async || {
         if two.log().contains("is corrupt; renaming it to") { Ok(()) } else { Err(two.log_tail()) }
     })

@@ -210,7 +210,7 @@ async fn the_last_writes_of_a_node_do_not_conflict_after_they_are_pruned_from_th
     let inserts = "for n in 1..300 loop insert into pruned values (n); commit; end loop";
     writer.sql(&format!("do $$ begin {inserts}; end $$")).await;
     cluster.all_show("select count(*) from pruned", &["300"]).await;
-    // A commit tells the other nodes what its origin has seen.
+    // A commit reports to the other nodes which transactions its origin has seen.
     deleter.sql("insert into pruned values (-2)").await;
     cluster.all_show("select count(*) from pruned", &["301"]).await;
     updater.sql("insert into pruned values (-3)").await;

@@ -7,7 +7,7 @@ use synapsedb_dev::{HttpPort, Node, eventually};
 
 use crate::{NOTICED, agent, cluster};
 
-/// All files below a folder that end in `ending`.
+/// All files below a directory that end in `ending`.
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap() {

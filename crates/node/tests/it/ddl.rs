@@ -314,7 +314,7 @@ async fn ddl_is_replicated_to_a_node_that_was_down() {
 /// The call that records a statement in the stream.
 const RECORD: &str = "synapsedb.record_ddl('CREATE TABLE', 'synapsedb_agent', 'public')";
 
-/// Whoever could forge a DDL message would be superuser on every other node.
+/// A client that could forge a DDL message would be superuser on every other node.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_cannot_forge_ddl_messages() {
     let cluster = shared().await;

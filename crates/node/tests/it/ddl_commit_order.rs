@@ -17,7 +17,7 @@ const OBJECTS: &str = "create type state as enum ('a', 'b', 'c');
 async fn start() -> Cluster {
     let cluster = crate::cluster(3).await;
     failover::make_primary(&cluster, 1).await;
-    // It limits the wait for concurrent DDL.
+    // `deadlock_timeout` limits the wait for concurrent DDL.
     cluster.node(1).agent_server().sql("alter role synapsedb set deadlock_timeout = '5min'").await;
     cluster.write_endpoint().sql(OBJECTS).await;
     cluster

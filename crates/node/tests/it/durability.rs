@@ -224,7 +224,7 @@ async fn blocks(cluster: &Cluster) {
 
 async fn degrades(cluster: &Cluster) {
     let node = cluster.node(2);
-    // It may have been degraded already while the other agents were restarting.
+    // The node's durability may have been degraded already while the other agents were restarting.
     let degradations = "synapsedb_replication_durability_degradations_total";
     let before = node.metric(degradations, "").await;
     is(node, "met").await;

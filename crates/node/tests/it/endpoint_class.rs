@@ -250,7 +250,7 @@ async fn a_canceled_wait_is_an_error_if_a_deferred_trigger_or_unknown_code_suppr
     let (mut wire, _) = Wire::login(&cluster.write_endpoint(), &[]).await;
     assert_eq!(wire.query(insert).await, ["C INSERT 0 1", "Z I"]);
     assert_eq!(wire.value("select count(*) from t").await, "6");
-    // What commits no write does not wait for the quorum.
+    // A transaction that commits no write does not wait for the quorum.
     wire.value("set synchronous_commit = on").await;
     for (sql, expected) in [("select hidden()", "D 1"), ("insert into t values (0)", "C=23514")] {
         let response = tokio::time::timeout(NOTICED, wire.query(sql)).await.expect(sql);

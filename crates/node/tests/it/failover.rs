@@ -250,7 +250,7 @@ async fn a_primary_whose_server_other_routers_cannot_reach_is_replaced() {
         return skip(&reason.to_string());
     }
     let cluster = cluster(|_| {}).await;
-    // Its own agent reaches it by the unix socket, and finds nothing wrong.
+    // The primary's own agent reaches the server through the Unix-domain socket, and detects no failure.
     let port = cluster.node(1).server().port;
     let _cut = Cut::port(&format!("synapsedb_unreached_{port}"), port).unwrap();
     let served = async |node| {

@@ -343,7 +343,7 @@ async fn one_of_two_nodes_is_reseeded_and_no_sequence_repeats() {
     let (again, short_again) = (next("ticket").await, next("short").await);
     assert!(again > ticket, "{again} after {ticket}");
     assert!(short_again > short, "{short_again} after {short}");
-    // Its old server's state is lost, so any values that it may have returned are skipped.
+    // The state of node 2's old server is lost, so any values that it may have returned are skipped.
     let ticket = draw("ticket").await;
     cluster.node(2).sql("insert into drawn values (2)").await;
     cluster.all_show("select count(*) from drawn", &["2"]).await;
@@ -447,7 +447,7 @@ async fn a_node_is_removed_permanently() {
     })
     .await;
     let folder = parted.folder().to_owned();
-    // Its server neither waits for peers nor retains data for them, in case it continues standalone.
+    // The removed node's server neither waits for peers nor retains data for them, in case it continues standalone.
     let settings = std::fs::read_to_string(folder.join("pgdata/postgresql.auto.conf")).unwrap();
     assert!(!settings.contains("synchronous"), "{settings}");
     let slots = std::fs::read_dir(folder.join("pgdata/pg_replslot")).unwrap().count();
@@ -468,7 +468,7 @@ async fn a_node_is_removed_permanently() {
     }
     assert!(folder.join("pgdata").exists(), "what it had is left where it was");
     cluster.assert_equal_rows().await;
-    // Its writes keep no node from pruning the history that all nodes have seen.
+    // The removed node's writes prevent no node from pruning the history that all nodes have seen.
     cluster.node(1).sql("delete from parted").await;
     for node in cluster.nodes() {
         eventually("it forgets what all have seen", NOTICED, async || {
@@ -489,7 +489,7 @@ async fn a_node_is_removed_permanently() {
         node.sql(&format!("insert into parted (by) values ({})", node.number())).await;
     }
     cluster.all_show("select by from parted order by by", &["1", "2", "4"]).await;
-    // Its number is not reused.
+    // The removed node's number is not reused.
     let listed = cluster.command(&["node", "ls"]);
     assert!(listed.lines().any(|line| line.contains("removed")), "{listed}");
     is_restored_without_its_founder(&mut cluster).await;

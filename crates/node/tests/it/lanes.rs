@@ -1,4 +1,4 @@
-//! What apply workers of earlier releases left behind: progress in their own replication origins, and settings.
+//! State left by apply workers of earlier releases: progress in their own replication origins, and settings.
 
 use synapsedb_dev::{Node, eventually};
 

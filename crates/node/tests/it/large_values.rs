@@ -8,7 +8,7 @@ use crate::orphans::bank::{Bank, deposit};
 use crate::{NOTICED, binary};
 
 const VALUE_BYTES: u64 = 64 << 20;
-/// What the agents' other work may add.
+/// The memory that the agents' other work may add.
 const SLACK_BYTES: u64 = VALUE_BYTES / 2;
 
 async fn cluster_with_table(nodes: u16, constraint: &str) -> Cluster {

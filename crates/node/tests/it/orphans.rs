@@ -231,7 +231,7 @@ async fn replay_stops_at_the_first_conflict_of_any_kind() {
     }
 }
 
-/// Commits in class `quorum` on a stalled primary and cancels the wait: the client must not be told "committed".
+/// Commits in class `quorum` on a stalled primary and cancels the wait: the client must not receive "committed".
 async fn cancel_quorum_wait(bank: &Bank, old: &Stalled<'_>, sql: &str) {
     let session = bank.endpoint(old.node).session().await;
     let (result, ()) = tokio::join!(session.rows(sql), async {
@@ -246,7 +246,7 @@ const WAITS_FOR_QUORUM: &str = "wait_event = 'SyncRep' and usename = 'synapsedb'
 #[tokio::test(flavor = "multi_thread")]
 async fn unacknowledged_quorum_orphan_survives_only_with_an_acknowledged_reader() {
     let bank = Bank::start(3, |_| {}).await;
-    // No client was told that this transaction committed, so it is discarded even without a conflict.
+    // No client was notified that this transaction committed, so it is discarded even without a conflict.
     let old = bank.stall_primary().await;
     let session = bank.endpoint(old.node).session().await;
     let transaction = deposit(1, 1, -30);

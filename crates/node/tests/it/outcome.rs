@@ -334,7 +334,7 @@ async fn a_commit_that_took_effect_is_reported_as_committed() {
     let _turn = TURN.lock().await;
     let cluster = shared().await;
     let node = primary(&cluster).await;
-    // Its commits are of class `local` until the very end, when they start to wait and can be interrupted.
+    // Commits on this table are of class `local` until the very end, when they start to wait and can be interrupted.
     let late = "create table late (id int primary key);
         create function lately() returns trigger language plpgsql as
             $$ begin perform set_config('synchronous_commit', 'on', true); return null; end $$;
@@ -376,7 +376,7 @@ async fn a_commit_that_took_effect_is_reported_as_committed() {
     // A write by Query has no outcome marker.
     let (told, ()) = tokio::join!(wire.query("insert into late values (5)"), end_the_waiting(node));
     assert!(told.concat().contains("C=08007"), "{told:?}");
-    // A transaction that was to wait for members from its beginning is not said to have them.
+    // A transaction that required a quorum from its start is not reported as having reached that quorum.
     session.batch_execute("begin; set local synchronous_commit = on").await.unwrap();
     session.batch_execute("insert into late values (6)").await.unwrap();
     let (told, ()) = tokio::join!(session.batch_execute("commit"), end_the_waiting(node));

@@ -160,7 +160,7 @@ async fn an_invalid_policy_is_refused() {
     cluster.all_show(shown, &["last_write_wins, delta(\"n\")"]).await;
 }
 
-/// What the first write left of a value that is stored apart and was not changed is told with it.
+/// An out-of-line (TOAST) value that the first write left unchanged is sent with that write.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_value_that_the_winning_write_did_not_change_is_kept() {
     let (cluster, _turn) = cluster().await;

@@ -134,7 +134,7 @@ async fn data_of_111f9a1(nodes: &[Server]) {
         assert_eq!(node.value(NOTES).await, "53|a2e8e6ecc84a957a01671fa6b641a43a");
         assert_eq!(node.value("select balance from accounts where id = 1").await, "7");
         assert_eq!(node.value("select count(*) from synapsedb.conflict").await, "2");
-        // They stepped by 16.
+        // In that release, the sequences had an increment of 16.
         let steps = "select distinct increment from information_schema.sequences where sequence_schema = 'public'";
         assert_eq!(node.rows(steps).await, ["1"]);
     }

@@ -1,4 +1,4 @@
-//! What an ordinary write costs: round trips to the server, syncs, messages and transactions on the peers.
+//! The cost of an ordinary write: round trips to the server, syncs, messages and transactions on the peers.
 
 mod distance;
 
@@ -69,7 +69,7 @@ async fn finishes_alone(cluster: &Cluster, session: &Session, is_simple: bool) -
         has_read
     };
     let (result, has_read) = tokio::join!(pending, observed);
-    // The lease may have expired meanwhile, but the client must not be told to repeat a committed insert.
+    // The lease may have expired meanwhile, but the client must not be instructed to retry a committed insert.
     assert!(result.as_ref().err().is_none_or(|error| error.code().unwrap().code() == "08007"));
     has_read
 }

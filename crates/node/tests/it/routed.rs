@@ -9,7 +9,7 @@ use crate::{binary, failover};
 
 /// Server connections of a pool.
 const POOL_SIZE: i64 = 2;
-/// What every database of a test has.
+/// The initial contents of every test database.
 const TABLES: &str =
     "create table items (id int primary key, v text); insert into items values (1, 'one')";
 

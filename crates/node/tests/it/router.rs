@@ -162,7 +162,7 @@ async fn a_node_whose_server_is_down_gets_no_reads() {
     .await;
 }
 
-/// What psql shows of RELOAD on the console of the only node.
+/// The output of psql for RELOAD on the console of the only node.
 fn reload(cluster: &Cluster) -> String {
     let server = cluster.write_endpoint();
     let port = server.port.to_string();

@@ -1,4 +1,4 @@
-//! What happens to rows on one node happens on the others: keys, missing keys, truncates, foreign keys, triggers.
+//! Row changes on one node are replicated to the others: keys, missing keys, truncates, foreign keys, triggers.
 
 use synapsedb_dev::place::available_bytes;
 
@@ -280,7 +280,7 @@ async fn rows_without_a_key_are_found_by_values_of_every_kind() {
     cluster.node(2).sql("update keyless_kinds set n = 4 where n = 1").await;
     cluster.node(2).sql("delete from keyless_kinds where n = 2").await;
     cluster.all_show("select n from keyless_kinds order by n", &["3", "4"]).await;
-    // Also when many are written at once.
+    // The same holds when one statement writes many rows.
     cluster.node(3).sql("update keyless_kinds set n = n + 10").await;
     cluster.all_show("select n from keyless_kinds order by n", &["13", "14"]).await;
 }

@@ -115,7 +115,7 @@ async fn sequences_keep_their_declared_parameters_and_return_consecutive_values(
         .await;
 }
 
-/// What `pg_dump` writes: the rows with their numbers, then the sequence.
+/// Follows the order of `pg_dump` output: the rows with their numbers, then the sequence.
 #[tokio::test(flavor = "multi_thread")]
 async fn sequence_values_of_a_restored_dump_are_not_reused() {
     let cluster = shared().await;

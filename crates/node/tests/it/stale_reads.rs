@@ -52,7 +52,7 @@ impl Tally {
     }
 }
 
-/// What the tasks of one level share.
+/// The state shared by the tasks of one level.
 struct World {
     read: Server,
     write: Server,

@@ -15,7 +15,7 @@ async fn a_switchover_causes_no_client_errors() {
     cluster.node(1).sql("create table counted (n bigint primary key, v bigint not null)").await;
     cluster.node(1).sql("insert into counted values (1, 0)").await;
     cluster.all_show("select count(*) from counted", &["1"]).await;
-    // Each transaction reads and writes one row: two primaries at once would lose some of it.
+    // Each transaction reads and writes one row: two concurrent primaries would lose some of the updates.
     let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..4)
         .map(|_| {

@@ -292,7 +292,7 @@ async fn a_prepared_statement_of_a_vote_follows_changes_of_its_table() {
     votes.commit("insert into altered.t values (1, 1, 'client')").await;
     votes.set_up("alter table altered.t alter n type text").await;
     votes.commit("insert into altered.t values (2, 'two', 'client')").await;
-    // Only the voter gets the trigger, so nothing tells its agent that the table now has user code.
+    // Only the voter gets the trigger, so its agent is not notified that the table now has user code.
     let trigger = "begin; set local session_replication_role = replica;
         create function altered.sign() returns trigger language plpgsql as $$ begin
             if new.n = 'refused' then

@@ -42,7 +42,7 @@ struct SignalCall {
 pub(super) async fn run(agent: &Agent, postgres: &postgres::Handle) {
     let mut served = BTreeMap::new();
     loop {
-        // Its termination is routine, and must not fill the server's log.
+        // Termination of the idle session is routine, and must not fill the server's log.
         let config = settings::with(&postgres.local(), &[("log_min_messages", "panic")]);
         let idle = client::connect(&config.named("synapsedb activity signal")).await;
         let result = serve(agent, &mut served).await;

@@ -24,7 +24,7 @@ pub struct Problem {
     pub(super) place: Location,
     /// The key with its sections, for example `postgres.port`; empty if the error concerns no key.
     pub path: String,
-    /// What is wrong and what is allowed.
+    /// A description of the error and of what is allowed.
     pub text: String,
 }
 

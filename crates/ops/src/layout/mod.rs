@@ -118,7 +118,7 @@ pub struct Node {
     pub id: NodeId,
     /// The unique ID of the node's data.
     pub uuid: uuid::Uuid,
-    /// Its ports, on 127.0.0.1 or its host.
+    /// The node's ports, on 127.0.0.1 or its host.
     pub ports: Ports,
     /// The directory of the server's Unix-domain socket.
     pub socket_dir: PathBuf,

@@ -1,4 +1,4 @@
-//! What a running task knows about its node, and how it records its progress.
+//! The context of a running task: information about its node, and the recording of its progress.
 
 use std::path::{Path, PathBuf};
 

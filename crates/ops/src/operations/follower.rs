@@ -46,7 +46,7 @@ pub async fn await_task(node_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Asks the other agents for a task, because Raft cannot deliver it: this agent fails to start, or has missed a
+/// Polls the other agents for a task, because Raft cannot deliver it: this agent fails to start, or has missed a
 /// restore. Returns whether there was a new task.
 pub fn fetch_task(node_dir: &Path, me: &Identity) -> Result<bool> {
     let Some(cluster) = layout::find(cluster_dir(node_dir))? else { return Ok(false) };

@@ -24,7 +24,7 @@ use crate::restore::Target;
 pub enum Launched {
     /// The job with this ID runs it.
     Job(String),
-    /// It has run on this host, with this result.
+    /// The operation has run on this host, with this result.
     Done(String),
 }
 

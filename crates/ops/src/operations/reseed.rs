@@ -30,7 +30,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURES_MAX: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What replaces the stopped agent. The voter is declared first, so that it stops before the agent's lock is released.
+/// Stands in for the stopped agent. The voter is declared first, so that it stops before the agent's lock is released.
 #[derive(Default)]
 struct Outage<'a> {
     voter: Option<StandInVoter>,

@@ -36,7 +36,7 @@ pub(super) fn run(
     let record = runtime.block_on(record::pick(&store, Some(backup)))?;
     let lock = runtime.block_on(RetentionLock::acquire(&store, backup));
     if journal.record.dispatch.job.is_some() {
-        // An agent resumes its task before it is ready to count rows. If it stays unready, the result says so.
+        // An agent resumes its task before it is ready to count rows. If it stays unready, the result reports that.
         let is_ready = |_: &Agents<'_>| health::ready(&local.node);
         let _ = Agents::new(&local.cluster).wait(
             journal,

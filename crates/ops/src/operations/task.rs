@@ -19,7 +19,7 @@ use crate::supervisor::WORKER_PID_FILE;
 const RESEED_TIMEOUT_S: u64 = 600;
 const RECORD_FILE: &str = "task.json";
 
-/// What a node does.
+/// The work that a node performs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Task {
@@ -42,7 +42,7 @@ pub(super) enum Task {
     CleanUp,
 }
 
-/// What a rolling update restarts or replaces on each node.
+/// The components that a rolling update restarts or replaces on each node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Scope {
@@ -104,7 +104,7 @@ pub(super) struct Record {
     pub(super) outcome: Option<Result<String, String>>,
 }
 
-/// What a resumed task must know about its earlier attempts.
+/// The state that a resumed task needs from its earlier attempts.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Saved {
@@ -114,7 +114,7 @@ pub(super) struct Saved {
     pub(super) replaced: Option<(std::time::SystemTime, String)>,
     /// The stopped node has passed the final check of an automatic reseed.
     pub(super) is_replaceable: bool,
-    /// What the other members have of the replaced incarnation. They stop reporting it when the next one is admitted.
+    /// The other members' position in the replaced incarnation. They stop reporting it when the next one is admitted.
     pub(super) through: Lsn,
     /// The new data is in place, with these warnings.
     pub(super) installed: Option<String>,

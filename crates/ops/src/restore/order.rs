@@ -1,4 +1,4 @@
-//! What all nodes must agree on to restore themselves into one cluster.
+//! The parameters that all nodes must agree on to restore themselves into one cluster.
 
 use std::path::Path;
 

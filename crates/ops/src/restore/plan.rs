@@ -37,7 +37,7 @@ pub enum Target {
     Time(#[serde(with = "time::serde::rfc3339")] OffsetDateTime),
     /// The end of the archive.
     Latest,
-    /// What the copied node had committed before this position of its WAL.
+    /// The transactions that the copied node had committed before this position of its WAL.
     Before(Lsn),
 }
 

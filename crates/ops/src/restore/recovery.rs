@@ -58,8 +58,8 @@ pub(super) async fn replay_fetched(
         };
         error.context(format!("could not recover the backup; {hint}"))
     })?;
-    // Their locks would block a dump or a restore test. A global transaction that had committed by the recovery target
-    // is applied from the archive of received transactions.
+    // Prepared transactions' locks would block a dump or a restore test. A global transaction that had committed by
+    // the recovery target is applied from the archive of received transactions.
     prepared::roll_back_all(replayed.target()).await?;
     Ok(replayed)
 }

@@ -23,7 +23,7 @@ impl<'a> Boundary<'a> {
     /// Decodes a message; `None` if it is of another kind.
     ///
     /// # Errors
-    /// It is too short.
+    /// The message is too short.
     pub fn decode(raw: &'a [u8]) -> Result<Option<Self>> {
         let Some((&tag, body)) = raw.split_first() else { return Ok(None) };
         let boundary = match tag {

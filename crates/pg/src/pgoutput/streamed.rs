@@ -22,7 +22,7 @@ pub enum Control {
     Abort {
         /// The top-level transaction.
         xid: u32,
-        /// What was rolled back.
+        /// The transaction or subtransaction that was rolled back.
         aborted: u32,
     },
 }
@@ -44,7 +44,7 @@ impl Control {
     /// Decodes a message; `None` if it is of another kind.
     ///
     /// # Errors
-    /// Its length is wrong.
+    /// The message's length is wrong.
     pub fn decode(raw: &[u8]) -> Result<Option<Self>> {
         let Some((&tag, mut body)) = raw.split_first() else { return Ok(None) };
         Ok(Some(match (tag, body.len()) {
@@ -95,7 +95,7 @@ pub struct Change<'a> {
     pub tag: u8,
     /// The transaction or subtransaction.
     pub xid: u32,
-    /// What follows the tag in version 1.
+    /// The bytes that follow the tag in version 1.
     pub body: &'a [u8],
 }
 
@@ -103,7 +103,7 @@ impl<'a> Change<'a> {
     /// Splits a message.
     ///
     /// # Errors
-    /// It is too short.
+    /// The message is too short.
     pub fn decode(raw: &'a [u8]) -> Result<Self> {
         let (&tag, rest) = raw.split_first().ok_or_else(|| malformed(0))?;
         let (xid, body) = rest.split_first_chunk().ok_or_else(|| malformed(tag))?;

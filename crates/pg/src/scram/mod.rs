@@ -64,7 +64,7 @@ pub struct Verifier {
     pub stored_key: [u8; KEY_BYTES],
     /// The key by which a server proves that it holds this verifier.
     pub server_key: [u8; KEY_BYTES],
-    /// Whether it is a mock verifier, which no proof may match.
+    /// Whether this is a mock verifier, which no proof may match.
     is_mock: bool,
 }
 

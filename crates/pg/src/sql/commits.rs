@@ -6,28 +6,28 @@ use super::traits::contains;
 /// How the changes of a query string commit when it starts outside a transaction block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Commits {
-    /// It commits no changes to tables or their definitions: maintenance, session state, a single transaction control
-    /// statement, or a block that stays open.
+    /// The string commits no changes to tables or their definitions: maintenance, session state, a single transaction
+    /// control statement, or a block that stays open.
     #[default]
     Nothing,
-    /// Once, at its end. It behaves identically inside a transaction block.
+    /// Once, at its end. The string behaves identically inside a transaction block.
     AtEnd,
-    /// It is a single statement that may commit internally, or that behaves differently inside a transaction block.
+    /// The string is a single statement that may commit internally or behaves differently inside a transaction block.
     Internally,
-    /// It has several statements, of which at least one ends a transaction.
+    /// The string has several statements, of which at least one ends a transaction.
     Explicitly,
 }
 
 /// The transactional structure of a query string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shape {
-    /// Where it commits.
+    /// Where the string commits.
     pub commits: Commits,
-    /// It contains `COPY FROM STDIN`.
+    /// The string contains `COPY FROM STDIN`.
     pub copies_in: bool,
-    /// Before its first commit, it has a statement that may have to precede the transaction's first snapshot.
+    /// Before its first commit, the string has a statement that may have to precede the transaction's first snapshot.
     pub precedes_snapshot: bool,
-    /// It is a single CALL or DO that may commit internally.
+    /// The string is a single CALL or DO that may commit internally.
     pub runs_routine: bool,
 }
 
@@ -214,7 +214,7 @@ impl<'a> Words<'a> {
         self.is(0, &["create"]) && self.is(kind, &["function", "procedure"])
     }
 
-    /// Whether it is PREPARE TRANSACTION, or a syntactically valid COMMIT or END.
+    /// Whether the statement is PREPARE TRANSACTION, or a syntactically valid COMMIT or END.
     fn commits_block(&self) -> bool {
         let at = 1 + usize::from(self.is(1, &["work", "transaction"]));
         let is_valid = match self.count - at {

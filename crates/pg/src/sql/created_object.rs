@@ -10,9 +10,9 @@ use crate::quote;
 /// The object that a statement creates, extends or renames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedObject {
-    /// Its schema, if the statement specifies one.
+    /// The object's schema, if the statement specifies one.
     pub schema: Option<String>,
-    /// Its unqualified name. For a column, constraint, trigger, rule or policy, the name of the table.
+    /// The object's unqualified name. For a column, constraint, trigger, rule or policy, the name of the table.
     pub name: String,
     /// Whether the statement determines which rows a table of that name can hold.
     pub defines_table: bool,

@@ -81,16 +81,16 @@ pub enum Target {
     ForeignKeys(String),
 }
 
-/// What a statement does to existing relations. Locks that block neither reads, writes nor VACUUM may be omitted.
+/// A statement's effects on existing relations. Locks that block neither reads, writes nor VACUUM may be omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Impact {
     /// The locks. The first is on the relation that the statement is about.
     pub locks: Vec<Lock>,
     /// Whether `locks` is complete. Code, cascades and extension scripts can lock other relations.
     pub is_complete: bool,
-    /// Whether it reads a whole table, to validate a constraint or to build an index.
+    /// Whether the statement reads a whole table, to validate a constraint or to build an index.
     pub scans: bool,
-    /// Whether it rewrites a table; `None` if the text does not determine that.
+    /// Whether the statement rewrites a table; `None` if the text does not determine that.
     pub rewrites: Option<bool>,
     /// The same column changes for an empty copy of the table named [`PROBE_TABLE`], on which the server shows whether
     /// they cause a rewrite.

@@ -288,7 +288,7 @@ fn effects_of_verb(verb: Keyword) -> Flags {
         }
         K::Listen => Flags::MAY_HOLD | Flags::CHANNELS,
         K::Load => Flags::MAY_HOLD,
-        // Of the statement in it the words tell; the name of a transaction does.
+        // The prepared statement's keywords add their own flags; so does the identifier in PREPARE TRANSACTION.
         K::Prepare => Flags::MAY_HOLD,
         K::Unlisten => Flags::MAY_RELEASE | Flags::CHANNELS,
         K::Notify => Flags::WRITES | Flags::CHANNELS,

@@ -11,8 +11,8 @@ use crate::quote;
 pub struct Maintenance {
     /// The command tag that reports its completion.
     pub tag: &'static str,
-    /// Its parts. A VACUUM that neither rewrites nor analyzes has none, and neither have temporary tables as far as the
-    /// query string shows them.
+    /// The statement's parts. A VACUUM that neither rewrites nor analyzes has none, and neither have temporary tables
+    /// as far as the query string shows them.
     pub commands: Vec<Command>,
     /// The changes that earlier statements of the query string have made.
     pub settings: Overrides,
@@ -25,7 +25,7 @@ pub struct Command {
     pub sql: Vec<u8>,
     /// The name of the relation if it is unqualified, and may thus be temporary.
     pub unqualified: Option<String>,
-    /// It is REINDEX CONCURRENTLY.
+    /// Whether the command is REINDEX CONCURRENTLY.
     pub is_concurrent: bool,
 }
 

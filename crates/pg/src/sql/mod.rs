@@ -60,31 +60,31 @@ pub const SPLIT_BYTES_MAX: usize = 64 << 20;
 /// One statement of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Statement {
-    /// Its text without the semicolon and without the comments in front of it.
+    /// The statement's text, without the semicolon and without leading comments.
     pub text: String,
     /// The command tag that PostgreSQL reports (`TG_TAG` of an event trigger): `CREATE TABLE`, `SELECT INTO`, ….
     pub tag: &'static str,
-    /// Whether it creates or alters a temporary object (`CREATE TEMP …`, `pg_temp.x`).
+    /// Whether the statement creates or alters a temporary object (`CREATE TEMP …`, `pg_temp.x`).
     pub temporary: bool,
-    /// Whether it affects a shared object, such as a role. Event triggers do not fire for shared objects.
+    /// Whether the statement affects a shared object, such as a role. Event triggers do not fire for shared objects.
     pub shared: bool,
 }
 
 /// Invalid SQL, or a statement that cannot be rewritten. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SqlError {
-    /// PostgreSQL's parser refuses it.
+    /// PostgreSQL's parser rejects the SQL.
     #[error("could not parse SQL: {0}")]
     Syntax(String),
-    /// It exceeds the length limit.
+    /// The SQL exceeds the length limit.
     #[error("SQL of {bytes} bytes exceeds the limit ({max})")]
     TooLong {
-        /// Its length.
+        /// The length of the SQL.
         bytes: usize,
         /// The limit.
         max: usize,
     },
-    /// Its expressions nest too deep to be rewritten.
+    /// The statement's expressions are nested too deeply to be rewritten.
     #[error("SQL is nested too deeply to be rewritten: {0}")]
     TooDeep(String),
     /// The rewrite does not apply to this kind of statement.

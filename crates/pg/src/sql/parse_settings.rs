@@ -39,7 +39,7 @@ pub fn is_decisive(setting: &str) -> bool {
     LITERALS.contains(&setting) || NAMES.contains(&setting)
 }
 
-/// What a SET, RESET or `set_config` in a query string may change. Mistaking another word for a setting is harmless.
+/// The possible effect of a query string's SET, RESET or `set_config`. Mistaking a word for a setting is harmless.
 pub fn change(text: &[u8]) -> Change {
     let of = |piece: &[u8]| {
         // Alternative syntax: SET TIME ZONE, SET NAMES, SET XML OPTION, RESET ALL and DISCARD ALL.
@@ -58,7 +58,7 @@ pub fn change(text: &[u8]) -> Change {
             Kind::Quoted | Kind::String => {
                 of(piece.get(1..piece.len().max(2) - 1).unwrap_or(piece))
             }
-            // It could name any setting.
+            // The token could name any setting.
             Kind::Escaped | Kind::EscapedString => Change::Literals,
             Kind::Number | Kind::Symbol(_) => Change::Nothing,
         }

@@ -41,22 +41,22 @@ const HARMLESS: [&str; 17] = [
 /// The classification of a query string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It only reads.
+    /// The query string only reads.
     Read,
-    /// It writes, or may.
+    /// The query string writes, or may write.
     Write(Reason),
 }
 
 /// Why a query string is not classified as a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Its keywords show that it writes, locks rows, or uses session state (settings, transactions, retained objects).
+    /// The string's keywords indicate a write, row locks, or session state (settings, transactions, retained objects).
     Words,
-    /// It references an object that may write: a volatile function, or a view that calls one.
+    /// The string references an object that may write: a volatile function, or a view that calls one.
     Name(String),
-    /// It calls a function that is not known.
+    /// The string calls a function that is not known.
     UnknownFunction(String),
-    /// It is too long, too deep, or PostgreSQL's parser refuses it.
+    /// The string is too long or too deeply nested, or PostgreSQL's parser rejects it.
     Unparsed,
 }
 

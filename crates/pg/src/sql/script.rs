@@ -20,11 +20,11 @@ const ERROR_CHARS_MAX: usize = 200;
 pub struct ScriptStatement {
     /// The line on which it starts, counted from 1.
     pub line: usize,
-    /// Its text without the semicolon.
+    /// The statement's text without the semicolon.
     pub text: String,
-    /// Its command tag.
+    /// The statement's command tag.
     pub tag: &'static str,
-    /// How it must be run.
+    /// How the statement must be run.
     pub kind: Kind,
     /// The lines that follow `COPY … FROM STDIN`.
     pub copy_data: Option<String>,
@@ -78,7 +78,7 @@ pub enum Kind {
 pub struct ScriptError {
     /// The line, counted from 1.
     pub line: usize,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
 }
 

@@ -5,11 +5,11 @@ use super::tokens::{Tokens, has_verb};
 /// How a query string uses slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotUse {
-    /// It lists, reads, copies, advances or drops existing slots.
+    /// The query string lists, reads, copies, advances or drops existing slots.
     Existing,
-    /// It creates a slot.
+    /// The query string creates a slot.
     Creates,
-    /// It reads only the changes without a replication origin.
+    /// The query string reads only the changes without a replication origin.
     OmitsOrigins,
 }
 

@@ -33,7 +33,7 @@ impl OwnSetting {
         ("commit_scope", Self::CommitScope),
     ];
 
-    /// Its name, including the prefix.
+    /// The setting's name, including the prefix.
     pub fn name(self) -> &'static str {
         match self {
             Self::Consistency => "synapsedb.consistency",

@@ -109,7 +109,7 @@ pub fn written(statement: &[u8]) -> Option<Target> {
 pub struct Confined {
     /// The rows. A column that the statement assigns has no condition.
     pub target: Target,
-    /// Whether it is an INSERT, UPDATE or DELETE.
+    /// Whether the statement is an INSERT, UPDATE or DELETE.
     pub writes: bool,
 }
 
@@ -162,7 +162,7 @@ pub fn confined(statement: &[u8]) -> Option<Confined> {
     Some(Confined { target: Target { table, columns, row: Vec::new() }, writes: verb != "select" })
 }
 
-/// What the locking clauses of a statement may lock. The result includes names that are not tables.
+/// The targets that the locking clauses of a statement may lock. The result includes names that are not tables.
 pub fn locked(statement: &[u8]) -> Vec<Target> {
     let (tokens, mut targets, mut starts) = (Tokens::of(statement), Vec::new(), vec![0]);
     for at in 0..tokens.len() {

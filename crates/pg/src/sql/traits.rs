@@ -23,54 +23,54 @@ pub struct Traits {
 pub struct Flags(u32);
 
 impl Flags {
-    /// It may change a setting beyond its transaction: SET (not SET LOCAL, TRANSACTION or CONSTRAINTS), RESET, DISCARD,
-    /// `set_config` (unless its third argument is `true`), UPDATE of `pg_settings`, DO, CALL, and ALTER of a role, a
-    /// database or the system, which sets defaults for new sessions.
+    /// The text may change a setting beyond its transaction: SET (not SET LOCAL, TRANSACTION or CONSTRAINTS), RESET,
+    /// DISCARD, `set_config` (unless its third argument is `true`), UPDATE of `pg_settings`, DO, CALL, and ALTER of a
+    /// role, a database or the system, which sets defaults for new sessions.
     pub const MAY_SET: Self = Self(1);
     /// With [`MAY_SET`](Self::MAY_SET): the text does not name the setting.
     pub const SETS_UNNAMED: Self = Self(1 << 1);
-    /// It may create session state: temporary tables, LISTEN, PREPARE, DECLARE … WITH HOLD, advisory locks, LOAD, DO,
-    /// CALL, `setseed`, and other state of built-in functions and extensions.
+    /// The text may create session state: temporary tables, LISTEN, PREPARE, DECLARE … WITH HOLD, advisory locks, LOAD,
+    /// DO, CALL, `setseed`, and other state of built-in functions and extensions.
     pub const MAY_HOLD: Self = Self(1 << 2);
-    /// It may release session state: UNLISTEN, CLOSE, DEALLOCATE, DISCARD, DROP, unlocking advisory locks.
+    /// The text may release session state: UNLISTEN, CLOSE, DEALLOCATE, DISCARD, DROP, unlocking advisory locks.
     pub const MAY_RELEASE: Self = Self(1 << 3);
-    /// It begins a transaction: BEGIN, START TRANSACTION, or AND CHAIN.
+    /// The text begins a transaction: BEGIN, START TRANSACTION, or AND CHAIN.
     pub const BEGIN: Self = Self(1 << 4);
-    /// It ends a transaction: COMMIT, END, ROLLBACK (not to a savepoint), ABORT, PREPARE TRANSACTION.
+    /// The text ends a transaction: COMMIT, END, ROLLBACK (not to a savepoint), ABORT, PREPARE TRANSACTION.
     pub const END: Self = Self(1 << 5);
-    /// It may write, lock rows, or needs a node that takes writes.
+    /// The text may write or lock rows, or needs a node that accepts writes.
     pub const WRITES: Self = Self(1 << 6);
-    /// It appears to call a function that is not known to be read-only, and so may write.
+    /// The text appears to call a function that is not known to be read-only, and so may write.
     pub const CALLS: Self = Self(1 << 11);
-    /// It contains more than one statement, including the statements of a BEGIN ATOMIC … END body.
+    /// The text contains more than one statement, including the statements of a BEGIN ATOMIC … END body.
     pub const SEVERAL: Self = Self(1 << 7);
-    /// It drops a database, which must have no sessions.
+    /// The text drops a database, which must have no sessions.
     pub const OTHER_DATABASE_DROP: Self = Self(1 << 8);
-    /// It shows, sets or resets a setting with the prefix `synapsedb`.
+    /// The text shows, sets or resets a setting with the prefix `synapsedb`.
     pub const OWN: Self = Self(1 << 9);
-    /// It commits a transaction block: COMMIT or END, not that of a prepared transaction.
+    /// The text commits a transaction block: COMMIT or END, not that of a prepared transaction.
     pub const COMMITS: Self = Self(1 << 12);
-    /// It has a statement other than SELECT, INSERT, UPDATE, DELETE, MERGE, VALUES and TABLE, which may commit
+    /// The text has a statement other than SELECT, INSERT, UPDATE, DELETE, MERGE, VALUES and TABLE, which may commit
     /// internally or have nontransactional effects.
     pub const UTILITY: Self = Self(1 << 13);
     /// A standard string contains a backslash. With `standard_conforming_strings = off` the text may be scanned
     /// differently, and the other flags are then unreliable.
     pub const BACKSLASH: Self = Self(1 << 10);
-    /// It uses notifications: LISTEN, UNLISTEN, NOTIFY, DISCARD, DO, CALL, `pg_notify`, `pg_listening_channels`. The
-    /// effects of other functions are unknown.
+    /// The text uses notifications: LISTEN, UNLISTEN, NOTIFY, DISCARD, DO, CALL, `pg_notify`, `pg_listening_channels`.
+    /// The effects of other functions are unknown.
     pub const CHANNELS: Self = Self(1 << 14);
-    /// It may change functions or views: CREATE, ALTER or DROP of a function, view, schema, extension or operator, or a
-    /// DO whose body mentions one.
+    /// The text may change functions or views: CREATE, ALTER or DROP of a function, view, schema, extension or
+    /// operator, or a DO whose body mentions one.
     pub const DEFINES: Self = Self(1 << 15);
 
-    /// It may create a table from a query or contain DDL in a string: CREATE, SELECT INTO or DO.
+    /// The text may create a table from a query or contain DDL in a string: CREATE, SELECT INTO or DO.
     pub const CREATES: Self = Self(1 << 24);
-    /// It has ANALYZE, VACUUM, CLUSTER or REINDEX.
+    /// The text contains ANALYZE, VACUUM, CLUSTER or REINDEX.
     pub const MAINTAINS: Self = Self(1 << 25);
 
-    /// It may change a setting for the rest of its transaction only: SET LOCAL, `set_config` with `true`.
+    /// The text may change a setting for the rest of its transaction only: SET LOCAL, `set_config` with `true`.
     pub const SETS_LOCALLY: Self = Self(1 << 16);
-    /// It may change `synapsedb.commit_scope`: a statement that changes settings mentions that name.
+    /// The text may change `synapsedb.commit_scope`: a statement that changes settings mentions that name.
     pub const SETS_SCOPE: Self = Self(1 << 17);
 
     const NAMES: [(Self, &str); 20] = [
@@ -175,9 +175,9 @@ impl Traits {
 #[derive(Default)]
 struct Scan {
     flags: Flags,
-    /// Its verb, once there is one.
+    /// The statement's verb, once it has been scanned.
     verb: Option<Keyword>,
-    /// How many tokens it has so far, without the parentheses in front of the verb.
+    /// The number of tokens in the statement so far, without the parentheses in front of the verb.
     tokens: u32,
     /// The previous word, if it is a known keyword.
     previous: Option<Keyword>,

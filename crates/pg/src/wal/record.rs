@@ -26,17 +26,17 @@ const INVALIDATION_BYTES: usize = 16;
 
 /// A WAL record whose checksum is valid.
 pub struct Record {
-    /// Where it starts.
+    /// Where the record starts.
     pub lsn: Lsn,
-    /// Where it ends.
+    /// Where the record ends.
     pub end_lsn: Lsn,
-    /// The transaction or subtransaction that wrote it, or 0.
+    /// The transaction or subtransaction that wrote the record, or 0.
     pub xid: u32,
-    /// What it means for logical decoding.
+    /// The record's meaning for logical decoding.
     pub content: Content,
 }
 
-/// What a record means for logical decoding.
+/// The meaning of a record for logical decoding.
 pub enum Content {
     /// Row changes, and whether they are the last that use the preceding TOAST chunks.
     Rows(RelationFile, Vec<RowChange>, bool),
@@ -54,11 +54,11 @@ pub enum Content {
     Message {
         /// The OID of its database.
         database: u32,
-        /// Whether it belongs to a transaction.
+        /// Whether the message belongs to a transaction.
         is_transactional: bool,
-        /// Its prefix, in the encoding of the database.
+        /// The message's prefix, in the encoding of the database.
         prefix: Bytes,
-        /// Its content.
+        /// The message's content.
         content: Bytes,
     },
     /// A `COMMIT` or `COMMIT PREPARED`.
@@ -88,13 +88,13 @@ pub struct RowChange {
 
 /// A committed transaction.
 pub struct Commit {
-    /// Its ID, position and time, as logical decoding reports them.
+    /// The transaction's ID, position and time, as logical decoding reports them.
     pub header: streamed::Commit,
     /// The OID of its database.
     pub database: u32,
-    /// Its ID and those of its committed subtransactions, sorted.
+    /// The IDs of the transaction and of its committed subtransactions, sorted.
     pub xids: Vec<u32>,
-    /// Whether it was prepared.
+    /// Whether the transaction was prepared.
     pub is_prepared: bool,
     /// The ID of its replication origin, and its position there.
     pub origin: Option<(u16, Lsn)>,

@@ -24,9 +24,9 @@ pub struct HeapTuple {
 /// How an attribute is stored.
 #[derive(Clone, Copy, Debug)]
 pub struct Storage {
-    /// Its size; `None` for a variable-length type.
+    /// The attribute's size; `None` for a variable-length type.
     pub bytes: Option<usize>,
-    /// Its alignment in bytes.
+    /// The attribute's alignment in bytes.
     pub alignment: usize,
 }
 

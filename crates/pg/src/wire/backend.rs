@@ -168,7 +168,7 @@ pub fn parameter_status(body: &[u8]) -> Result<(&str, &str)> {
     Ok((name, rest.strip_suffix('\0').ok_or_else(malformed)?))
 }
 
-/// The values of a row (in text or binary form, as asked for), borrowed.
+/// The values of a row (in text or binary form, as requested), borrowed.
 pub fn data_row(body: &[u8]) -> Result<DataRow<'_>> {
     let (count, rest) = body.split_first_chunk().ok_or_else(malformed_row)?;
     Ok(DataRow { left: u16::from_be_bytes(*count), rest })

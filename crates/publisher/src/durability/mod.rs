@@ -208,7 +208,7 @@ impl Durability {
         Members { peers, needed }
     }
 
-    /// What the members have acknowledged, and how many of them are connected, this one included.
+    /// The members' acknowledgements, and the number of connected members, this one included.
     fn acks(&self, members: &Members) -> (Vec<Ack>, usize) {
         let known = self.peers.lock();
         let counted = members.peers.iter().filter_map(|(node, incarnation)| {

@@ -20,15 +20,15 @@ pub(super) struct EndpointMarks {
     marked: Option<CommitDurability>,
     /// Whether a marker names the class `applied`.
     is_applied_class: bool,
-    /// Whether it is the agent's own transaction, which never waits for other members.
+    /// Whether this is the agent's own transaction, which never waits for other members.
     is_exempt: bool,
-    /// Whether it has changed anything replicated besides the agents' own tables.
+    /// Whether the transaction has changed anything replicated besides the agents' own tables.
     pub(super) has_client_change: bool,
     /// Whether the agent waits for its quorum, to confirm earlier commits.
     pub(super) is_confirmation: bool,
-    /// Whether it resolves an orphan.
+    /// Whether the transaction resolves an orphan.
     pub(super) is_replay: bool,
-    /// Where it was prepared, if it was.
+    /// Where the transaction was prepared, if it was.
     pub(super) prepared_at: Option<Lsn>,
 }
 

@@ -115,7 +115,7 @@ pub async fn run(
     }
 }
 
-/// What a stream that has just failed passes on to the next one.
+/// The state that a failed stream passes on to the next stream.
 #[derive(Clone, Copy, Default)]
 struct Restart {
     /// Whether the spool's last transaction, which may be undecodable as well, need not be read again.
@@ -539,7 +539,7 @@ impl<'a> Publisher<'a> {
                 self.open = if commit_lsn <= self.writer.tail_commit_lsn() {
                     OpenTransaction::Known
                 } else {
-                    // Its vector is set when the first row shows that the transaction is local.
+                    // The version vector is set when the first row shows that the transaction is local.
                     let vector = VersionVector::new();
                     let header = Header { commit_lsn, commit_time, xid, vector };
                     OpenTransaction::Local { header, spooled: false }

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use super::lane;
 use crate::NOTICED;
 
-/// What is sent in place of transactions, and the error that the receiver must report.
+/// The error that the receiver must report for each kind of input that is sent in place of transactions.
 const STAGES: [&str; 4] = ["exceeds the limit of", "checksum", "does not follow", "malformed"];
 
 fn number(node: u16) -> NodeId {

@@ -47,7 +47,7 @@ const SET_UP: &str = "
     select synapsedb.set_policy('late_merge', 'function(public.late_larger)');
     select synapsedb.set_delta('late_sum', 'n')";
 
-/// What only node 1 refuses.
+/// Run only on node 1, so that this node rejects the changes.
 const REFUSE: &str = "
     create or replace function late_larger(a jsonb, b jsonb) returns jsonb language plpgsql as
         $$ begin raise exception 'no merge today'; end $$;
@@ -95,7 +95,7 @@ async fn retried_changes_are_resolved_as_if_they_had_been_applied_on_time() {
             (2, "update late_sum set n = n + 5"),
             (3, "update late_sum set n = n + 100 where id = 2"),
             (2, "update late_sum set n = n + 1 where id = 1"),
-            // Its origin's later changes of the row remain in effect.
+            // Later changes to the row from the rejected change's origin remain in effect.
             (2, "update late_plain set v = 'refused' where id = 1"),
             (2, "update late_plain set v = 'new' where id = 1"),
             (2, "insert into late_plain values (2, 'refused')"),

@@ -3,7 +3,7 @@
 /// Concurrent writes, in the order of their commits. `$k` is another number in every round.
 pub(super) struct Case {
     pub(super) name: &'static str,
-    /// What all nodes have before.
+    /// The initial state of all nodes.
     pub(super) before: &'static str,
     /// The nodes and the writes that they make while they cannot see each other.
     pub(super) writes: &'static [(u16, &'static str)],

@@ -37,7 +37,7 @@ async fn lock_moves_on_from_a_holder_that_is_cut_off() {
     await_state(holder, &["unavailable"]).await;
     holder.sql("create table alone (id int primary key)").await;
     holder.rejoin();
-    // Its next statement follows everything that happened meanwhile.
+    // The former holder's next statement follows everything that happened meanwhile.
     await_state(holder, &["not_held"]).await;
     assert_eq!(holder.server().sqlstate("create table note ()").await, "42P07");
 

@@ -1,4 +1,4 @@
-//! What users of sqlx do: a pool of more connections than the router has server connections, each with a cache of
+//! Typical use of sqlx: a pool of more connections than the router has server connections, each with a cache of
 //! prepared statements.
 
 use std::time::Duration;

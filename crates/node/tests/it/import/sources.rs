@@ -101,7 +101,7 @@ async fn generated_schemas_are_imported_without_a_superuser_despite_timeouts() {
     let mut seeds = first..first + 20;
     for bin_dir in &sources {
         if major_version(bin_dir).unwrap() == 12 {
-            // It has no multiranges, and its build may lack ICU and XML.
+            // PostgreSQL 12 has no multiranges, and its build may lack ICU and XML.
             for name in ["nummultirange", "caseless", "xml"] {
                 grammar.omit(name).unwrap();
             }

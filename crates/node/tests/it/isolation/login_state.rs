@@ -1,4 +1,4 @@
-//! What a server does only when a session starts happens once for each client.
+//! Actions that a server performs only at session start happen once for each client.
 
 use super::{PID, Pool};
 use crate::router_transparency::wire::Wire;

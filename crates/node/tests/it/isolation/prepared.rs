@@ -18,7 +18,7 @@ use crate::{NOTICED, binary};
 
 const EPOCH: &str =
     "select extract(epoch from timestamptz '1970-01-02')::int, current_setting('timezone')";
-/// What another client does between two transactions: it only uses the connection, makes the router discard the
+/// Another client's activity between two transactions: it only uses the connection, makes the router discard the
 /// plans, or drops the statements.
 const INTERFERENCE: [&str; 3] = ["select", "set work_mem = '9MB'", "deallocate all"];
 

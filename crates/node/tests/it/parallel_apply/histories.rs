@@ -67,7 +67,7 @@ async fn a_failure_rolls_back_all_later_transactions(cluster: &Cluster) {
 
 /// In each case, the last transaction runs before the one that precedes it.
 async fn unknown_dependencies_cause_a_fallback(cluster: &Cluster) {
-    // It locks a value that the earlier transaction needs briefly. The server cannot see this deadlock.
+    // The last transaction locks a value that the earlier one needs briefly. The server cannot see this deadlock.
     let locks = |column: &str| {
         [
             format!(
@@ -76,7 +76,7 @@ async fn unknown_dependencies_cause_a_fallback(cluster: &Cluster) {
             format!("update seat set {column} = '[1,5)' where id = 2"),
         ]
     };
-    // It takes a value that the earlier transaction frees. That is not a conflict.
+    // The last transaction takes a value that the earlier transaction frees. That is not a conflict.
     let takes =
         ["update seat set label = null where id = 1", "update seat set label = 'a' where id = 2"];
     let cases = [locks("label"), locks("period"), takes.map(String::from)];

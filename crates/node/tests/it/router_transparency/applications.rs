@@ -1,4 +1,4 @@
-//! What applications and tools do with their connections, on three nodes with the default configuration.
+//! How applications and tools use their connections, on three nodes with the default configuration.
 
 use futures_util::future::join_all;
 use synapsedb_dev::client::Server;

@@ -1,4 +1,4 @@
-//! Every transaction that writes through the write or split endpoint is marked in the WAL, and clients cannot tell.
+//! Every transaction that writes through the write or split endpoint is marked in the WAL, transparently to clients.
 //!
 //! The steps write the value `exact` where the transaction must contain a marker, and `bracket` where it must commit
 //! inside a bracket.

@@ -13,12 +13,12 @@ use crate::routed::{Way, database, routed, routed_by_three};
 /// How long the second other client may wait for a connection: a pinned subject leaves the others only one.
 const SECOND: Duration = Duration::from_millis(200);
 
-/// What the first other client has set when the subject continues.
+/// The settings that the first other client has changed when the subject continues.
 const FIRST_SETS: &str =
     "set search_path = noise; set timezone = 'Pacific/Auckland'; set datestyle = 'German';
     set client_min_messages = error; set application_name = 'noise'; set statement_timeout = 54321;
     set extra_float_digits = 0; set bytea_output = 'escape'; set intervalstyle = 'iso_8601'";
-/// What the second has set.
+/// The settings that the second other client has changed.
 const SECOND_SETS: &str = "set default_transaction_read_only = on; set client_encoding = 'latin1';
     set role noise; set default_transaction_isolation = 'serializable'; set lock_timeout = 4321";
 /// The state that the first client must find in the end.
@@ -50,7 +50,7 @@ impl Step {
         self
     }
 
-    /// What is sent.
+    /// The bytes that the step sends.
     pub fn into_bytes(self) -> BytesMut {
         self.bytes
     }
@@ -311,7 +311,7 @@ fn contains(number: usize, said: &[String], expected: &[String]) {
     }
 }
 
-/// What was sent, in human-readable form.
+/// The bytes that were sent, in human-readable form.
 fn printable(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

@@ -1,4 +1,4 @@
-//! What a session has set and what it holds.
+//! A session's settings and the resources that it holds.
 
 use super::script::{q, same, sync, x};
 

@@ -245,7 +245,7 @@ async fn a_changed_result_type_is_an_error_until_the_statement_is_prepared_again
             run("all", &[]).shows(&["D 1|one"]),
             q("alter table items add column more int default 7"),
             run("all", &[]).shows(&["E S=ERROR C=0A000 M=cached plan must not change result type"]),
-            // What drivers do then.
+            // Drivers then close the statement and prepare it again.
             x([close(b'S', "all"), parse("all", "select * from items"), sync()]),
             run("all", &[]).shows(&["D 1|one|7"]),
             q("alter table items drop column more"),
@@ -302,7 +302,7 @@ async fn portals_last_until_the_end_of_their_transaction() {
             x([execute("q", 1), sync()]),
             q("commit"),
             x([bind_to("r", "series", &[]), sync()]).shows(&["2", "Z I"]),
-            // Its transaction has ended with the Sync.
+            // The portal's transaction has ended with the Sync.
             x([execute("r", 0), sync()]),
             x([bind_to("", "series", &[]), execute("", 2), sync()]).shows(&["D 2", "s", "Z I"]),
             x([execute("", 2), sync()]),

@@ -1,4 +1,4 @@
-//! What single-shard transactions cost, and that their shortcuts never hide an acknowledged commit.
+//! Checks the cost of single-shard transactions, and that their shortcuts never hide an acknowledged commit.
 
 use std::time::Duration;
 

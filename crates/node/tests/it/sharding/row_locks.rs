@@ -108,7 +108,7 @@ async fn the_last_seat_is_sold_once(sharded: &Sharded) {
         run(&first, "commit").await.unwrap();
     };
     if let Err(error) = waits_for(sharded, run(&second, &sql), sell).await {
-        // It yields if the commit needs its copy of the row first.
+        // The second transaction yields if the commit needs its copy of the row first.
         assert_eq!(error.0, "40001");
         attempt(&second, &["rollback", "begin", &sql]).await.unwrap();
     }

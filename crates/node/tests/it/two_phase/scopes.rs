@@ -1,4 +1,4 @@
-//! What each commit scope requires, what it rejects, and what it costs.
+//! The requirements, restrictions and costs of each commit scope.
 
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
 use synapsedb_dev::transactions::{self, Outcome};

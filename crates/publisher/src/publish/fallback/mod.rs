@@ -31,7 +31,7 @@ pub(super) struct FallbackFailed;
 /// A transaction that is ready to be replayed.
 pub(super) struct DecodedTransaction {
     pub(super) commit: Commit,
-    /// Its position at its replication origin, and the origin's name.
+    /// The transaction's position at its replication origin, and the origin's name.
     pub(super) origin: Option<(Lsn, String)>,
     pub(super) messages: Staging,
     /// The messages about endpoint ranges that precede its commit, with their positions.

@@ -29,11 +29,11 @@ pub(super) struct Table {
 
 /// A published column.
 pub(super) struct Attribute {
-    /// Its index in a stored row.
+    /// The column's index in a stored row.
     pub(super) index: usize,
     pub(super) column: Column,
     pub(super) in_primary_key: bool,
-    /// Its value in the rows that are older than the column, as an array with one element.
+    /// The column's value in the rows that are older than the column, as an array with one element.
     pub(super) missing: Option<Bytes>,
 }
 

@@ -11,7 +11,7 @@ use synapsedb_replica::this_node::origin::is_internal;
 
 use crate::publish::endpoint_ranges;
 
-/// What must be known about a committed transaction before its changes are read.
+/// The information that is needed about a committed transaction before its changes are read.
 pub(super) struct Transaction {
     pub(super) commit: Commit,
     /// A position before its first record.
@@ -71,12 +71,12 @@ impl Transaction {
         Ok(Self { commit, start, origin, range_messages, alterations })
     }
 
-    /// Whether an agent wrote it on behalf of another node. Its rows are then not published.
+    /// Whether an agent wrote the transaction on behalf of another node. Its rows are then not published.
     pub(super) fn is_applied(&self) -> bool {
         self.origin.as_ref().is_some_and(|(_, name)| is_internal(name))
     }
 
-    /// Whether it alters or drops a relation after a position.
+    /// Whether the transaction alters or drops a relation after a position.
     pub(super) fn alters_after(&self, relation: u32, lsn: Lsn) -> bool {
         self.alterations.get(&relation).is_some_and(|last| *last > lsn)
     }

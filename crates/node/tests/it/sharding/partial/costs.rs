@@ -1,4 +1,4 @@
-//! What a node pays for the shards and the cross-shard reads of other nodes.
+//! The overhead on a node from the shards and the cross-shard reads of other nodes.
 
 use std::cell::Cell;
 

@@ -5,7 +5,7 @@ use synapsedb_dev::{Node, eventually};
 use crate::NOTICED;
 use crate::sharding::{Sharded, attempt, retry};
 
-/// It needs a plan, which waits for a lock on `kind` before it fails.
+/// This query needs a plan, which waits for a lock on `kind` before it fails.
 const INVALID: &str = "select distinct missing from account, kind";
 
 pub(super) async fn check(sharded: &Sharded) {
