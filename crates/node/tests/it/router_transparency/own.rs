@@ -158,7 +158,7 @@ async fn global_reads_work_on_a_pinned_connection() {
     let batch = x([parse("", "select 1"), bind("", &[]), execute("", 0), sync()]);
     let said = batch.on(&mut wire).await;
     assert!(said[0].contains("C=SY002") && said[1] == "Z I" && said.len() == 2, "{said:?}");
-    // A refused client may ask why and read at another level; statements sent with that query are still refused.
+    // A refused client may query the reason and read at another level; statements in the same batch are still refused.
     let route = wire.query("show synapsedb.last_route").await;
     assert!(route[1].contains("global"), "{route:?}");
     let both = x([
