@@ -136,6 +136,7 @@ CORE_TESTS=(
     drivers::psql_works_through_the_router
     incomplete::incomplete_node_serves_no_reads_and_is_complete_only_once_it_is_equal
     installation::catalog_writes_work_on_this_major_version
+    installation::node_trees_and_routine_sources_are_read_on_this_major_version
     isolation::routines_use_no_plan_of_another_time_zone
     parallel_apply::histories::transactions_commit_in_order_whichever_runs_first
     rows::the_later_write_of_one_row_wins_everywhere

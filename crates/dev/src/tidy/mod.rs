@@ -9,6 +9,7 @@ mod documents;
 mod jit;
 mod layers;
 mod lexer;
+mod node_trees;
 mod routines;
 mod rust;
 
@@ -90,6 +91,7 @@ pub fn judge(files: &[Source]) -> Vec<Finding> {
         }
         findings.extend(catalog_writes::check(file));
         findings.extend(jit::check(file));
+        findings.extend(node_trees::check(file));
         findings.extend(routines::check(file));
         findings.extend(documents::no_machine_paths(file));
     }

@@ -139,6 +139,17 @@ async fn catalog_writes_work_on_this_major_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_trees_and_routine_sources_are_read_on_this_major_version() {
+    let cluster = cluster(1).await;
+    let node = cluster.node(1);
+    let server = node.agent_server();
+    node.kill_agent();
+    let begin = "begin; set local session_replication_role = replica; set local search_path = public;";
+    let script = format!("{begin} {} rollback", include_str!("stored_code.sql"));
+    server.session().await.rows(&script).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn installed_routines_pass_plpgsql_check() {
     if !programs(None).unwrap().join("../lib/plpgsql_check.so").exists() {
         return skip("plpgsql_check is not installed");
