@@ -92,7 +92,7 @@ REQUIRED_TESTS='^released::|^differential::|::random::'
 # The unit tests that run only with --all, because they are too slow in an unoptimized build: the test programs
 # in this directory, and the tests whose names contain these strings.
 EXHAUSTIVE_DIRECTORY=crates/core/tests
-EXHAUSTIVE_TESTS=(sim:: ::every_row_of_ outcome::tests::no_order_of_events outcome::tests::every_fact the_tree_is_tidy)
+EXHAUSTIVE_TESTS=(sim:: ::every_row_of_ outcome::tests::no_order_of_events outcome::tests::omitting_any_check the_repository_passes_all_tidy_checks)
 
 # The cluster tests that run without --all: one for each component.
 QUICK_TESTS=(
@@ -121,8 +121,8 @@ QUICK_TESTS=(
     raft::a_new_leader_is_elected_and_the_former_leader_follows
     router::writes_go_to_one_node_and_reads_to_any_node
     sequences::serial_and_identity_columns_do_not_collide
-    sharding::partial::isolation::policies_on_other_nodes_use_no_plan_of_another_time_zone
-    sharding::routing::transactions_run_on_the_owner_and_commit_by_what_they_wrote
+    sharding::partial::isolation::row_security_policies_on_other_nodes_use_the_time_zone_of_the_client
+    sharding::routing::transactions_run_on_the_shard_owner_and_take_a_vote_if_their_writes_require_it
     switchover::a_switchover_causes_no_client_errors
     tls::a_peer_without_a_valid_certificate_is_refused_and_counted
     two_phase::workloads::writers_on_all_nodes_lose_no_update_and_break_no_constraint
@@ -134,7 +134,7 @@ CORE_TESTS=(
     "${QUICK_TESTS[@]}"
     differential::interleaved_clients_match_their_own_direct_connections
     drivers::psql_works_through_the_router
-    incomplete::incomplete_node_serves_no_reads_and_is_complete_only_once_it_is_equal
+    incomplete::incomplete_node_serves_no_reads_until_its_rows_are_repaired
     installation::catalog_writes_work_on_this_major_version
     installation::node_trees_and_routine_sources_are_read_on_this_major_version
     isolation::routines_use_no_plan_of_another_time_zone

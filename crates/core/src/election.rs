@@ -122,7 +122,7 @@ mod tests {
         Voter { is_leading: false, had_leader: true, silence_ms: 601, has_newer_log: false };
 
     #[test]
-    fn only_a_member_without_a_leader_consents() {
+    fn only_a_member_without_a_leader_grants_a_pre_vote() {
         assert_eq!(LOCAL.pre_vote(LEADERLESS), PreVote::Consent);
         assert_eq!(
             LOCAL.pre_vote(Voter { has_newer_log: true, ..LEADERLESS }),
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_start_counts_only_while_the_disk_is_slow() {
+    fn slow_initial_writes_add_to_the_write_delay_only_while_the_disk_is_slow() {
         let delay =
             |recent_ms, sync_ms| WriteTimes { initial_ms: 2_000, recent_ms, sync_ms }.delay_ms();
         assert_eq!([delay(0, None), delay(0, Some(1_000)), delay(0, Some(1))], [1_950, 1_950, 0]);

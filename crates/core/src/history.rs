@@ -502,7 +502,7 @@ mod tests {
     const VALUE: Digest = Digest(9);
 
     #[test]
-    fn the_bound_is_before_the_first_unseen_commit() {
+    fn the_conflict_check_bound_precedes_the_first_unseen_commit() {
         let mut history = History::new(10);
         let of_three = |seen: &[(u16, u64)]| vector(seen);
         assert_eq!(

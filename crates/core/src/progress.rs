@@ -92,7 +92,7 @@ mod tests {
     const TIME: Timestamp = Timestamp(2 * CLOCK_MARGIN_US);
 
     #[test]
-    fn the_record_limits_the_search_regardless_of_clocks() {
+    fn the_progress_record_limits_the_search_by_xid_regardless_of_timestamps() {
         let plan = RECENT.plan();
         assert_eq!((plan.committed, plan.first_xid), (Lsn(10), 900));
         assert!(!plan.excludes(TIME, 901, Some(Timestamp(0))));

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn each_condition_is_an_obstacle_except_a_gap_of_the_node_itself() {
+    fn each_failed_precondition_prevents_a_reseed_but_a_gap_on_the_node_itself_does_not() {
         let (database, cause) = (DatabaseId::MAIN, String::new);
         let gap = |node| Command::SetGap {
             node,

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_advance_independently() {
+    fn progress_on_one_node_is_not_a_stall_although_another_node_makes_none() {
         let mut detector = StallDetector::default();
         for value in 1..3 {
             let mut work = Work::default();

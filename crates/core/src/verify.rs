@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn background_work_stays_within_its_share() {
+    fn background_verification_stays_within_its_time_budget() {
         for (allows, expected) in
             [(Budget::allows as fn(&Budget, u64) -> bool, 100), (Budget::allows_urgent, 120)]
         {

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn requests_wait_only_for_as_many_as_have_overlapped() {
+    async fn a_group_waits_only_for_as_many_requests_as_overlapped_with_the_previous_round() {
         let gathering = Gathering::default();
         let request = || gathering.join(async {});
         assert!(request().now_or_never().is_some() && request().now_or_never().is_some());

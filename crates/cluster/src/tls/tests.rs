@@ -352,7 +352,7 @@ async fn only_a_server_certificate_from_the_old_ca_delays_a_rotation() {
 }
 
 #[test]
-fn an_unshared_key_is_named_as_the_obstacle_to_a_shared_key() {
+fn replacing_a_ca_key_that_is_not_shared_is_refused_with_the_name_of_its_file() {
     let root = tempfile::tempdir().unwrap();
     let (_, _, directory) = expired_node(root.path());
     crate::os::files::remove(&directory.0.join("shared")).unwrap();

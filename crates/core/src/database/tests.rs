@@ -42,7 +42,7 @@ fn only_a_recorded_drop_removes_a_replicated_database() {
 }
 
 #[test]
-fn the_limit_stops_at_the_first_commit_that_may_be_awaited() {
+fn reported_positions_stop_at_the_first_unreleased_commit() {
     let positions = |flush, apply| Positions { flush: Lsn(flush), apply: Lsn(apply) };
     let mut ledger = CommitLedger::default();
     ledger.track([1, 2].into_iter(), false);

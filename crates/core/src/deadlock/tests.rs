@@ -241,7 +241,7 @@ fn the_preparing_backend_belongs_to_the_transaction_while_it_is_idle() {
 }
 
 #[test]
-fn rivals_are_left_to_wound_wait() {
+fn a_cycle_of_conflicting_votes_is_left_to_wound_wait() {
     let (older, younger, mut cluster) = (gid(20, 1), gid(30, 2), Cluster::default());
     for (own, rival) in [(&older, &younger), (&younger, &older)] {
         cluster.coordinate(own, Scope::All, &[]);
@@ -273,7 +273,7 @@ fn a_cycle_through_a_copy_and_two_streams_is_found_on_one_server() {
 }
 
 #[test]
-fn a_session_that_only_queues_for_a_row_is_spared() {
+fn a_session_that_only_queues_for_a_row_is_not_the_victim() {
     let mut cluster = behind_copy();
     let queued = LockWait { is_row_queue: true, ..request(&[50], &[]) };
     let queued = Backend { wait: Some(BackendWait::Lock(queued)), ..client(80) };

@@ -119,7 +119,7 @@ fn sustained_overload_keeps_a_short_backlog_and_the_apply_rate() {
 }
 
 #[test]
-fn writers_follow_a_tenfold_apply_rate_within_two_seconds() {
+fn throughput_follows_a_tenfold_increase_of_the_apply_rate_within_two_seconds() {
     for seed in SEEDS {
         let steps = simulate(seed, 32, 10_000, &[&|second| if second < 80 { 7_000 } else { 700 }]);
         let applied = steps[86 * STEPS_PER_S].applied - steps[82 * STEPS_PER_S].applied;
@@ -168,7 +168,7 @@ fn the_delay_is_limited_and_can_be_disabled() {
 }
 
 #[test]
-fn rare_commits_are_estimated_but_reported_only_if_a_delay_can_help() {
+fn catch_up_time_is_estimated_for_rare_commits_but_reported_only_if_a_delay_can_help() {
     for (gap_ms, is_reported) in [(2_000, true), (5_000, false)] {
         let mut meter = Meter::default();
         for at_ms in (0..=40_000).step_by(INTERVAL_MS as usize) {

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_is_found_among_many_commits_whose_times_are_out_of_order() {
+    fn a_commit_is_found_by_its_timestamp_when_timestamps_are_out_of_order() {
         let time = |lsn: u64| (10 * lsn + 41 * (lsn % 5)).cast_signed();
         let commits: Vec<_> = (1..100).map(|lsn| (2, lsn, time(lsn))).collect();
         for lsn in 1..100 {
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_without_a_node_may_belong_to_any_node() {
+    fn a_commit_timestamp_without_an_origin_matches_the_commits_of_any_node() {
         let commits = [(2, 11, 5), (3, 10, 6), (3, 11, 7)];
         assert!(is_unseen(&commits, 5, None) && is_unseen(&commits, 7, None));
         assert!(!is_unseen(&commits, 6, None));

@@ -258,12 +258,12 @@ fn explore(fault: Fault) -> (BTreeSet<bool>, bool) {
 }
 
 #[test]
-fn no_order_of_events_leads_to_a_wrong_answer() {
+fn no_order_of_events_leads_to_a_wrong_commit_status() {
     assert_eq!(explore(Fault::None), (BTreeSet::from([false, true]), false));
 }
 
 #[test]
-fn every_fact_is_needed() {
+fn omitting_any_check_can_lead_to_a_wrong_commit_status() {
     for fault in [
         Fault::GoneNotAsked,
         Fault::EndFirst,

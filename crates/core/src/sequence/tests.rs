@@ -185,7 +185,7 @@ fn values_of_a_distributed_table_rise_on_each_node() {
 }
 
 #[test]
-fn a_node_without_a_block_above_an_import_returns_nothing() {
+fn a_node_without_a_block_above_an_imported_value_has_no_values_until_a_switchover() {
     let mut simulation = Simulation::new(1, 32_767, false);
     simulation.import(1, 32_500, true);
     simulation.check_all();
@@ -195,7 +195,7 @@ fn a_node_without_a_block_above_an_import_returns_nothing() {
 }
 
 #[test]
-fn the_last_run_of_a_long_sequence_is_handed_over_or_lost() {
+fn the_last_values_of_a_long_sequence_survive_a_switchover_but_not_a_failover() {
     let mut simulation = Simulation::new(1, i32::MAX.into(), false);
     // This is in the last block before those of the other nodes.
     simulation.import(1, i64::from(i32::MAX) - 3 * 65_536 - 10_000, true);

@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn spreading_copies_before_it_drops_and_balances_each_zone() {
+    fn rebalancing_across_zones_copies_shards_before_dropping_any_and_balances_each_zone() {
         let all = members(1..=3);
         let before = complete(&table(2), &all);
         for unchanged in ["abc", "aaa", "a--"] {

@@ -169,7 +169,7 @@ fn only_required_voters_are_asked_until_one_refuses() {
 }
 
 #[test]
-fn prompt_voters_take_turns_between_surveys() {
+fn responsive_voters_are_preferred_in_rotation_between_surveys() {
     let (mut rotation, [b, c]) = (VoterRotation::default(), [1, 2].map(node_id));
     assert_eq!((rotation.preferred(0), rotation.delay_ms()), (vec![], 10));
     rotation.record_survey(vec![b, c]);

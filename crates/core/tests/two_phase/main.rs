@@ -104,7 +104,7 @@ fn invariants_hold_for_rivals_with_local_update() {
 }
 
 #[test]
-fn rivals_share_a_low_water_mark() {
+fn invariants_hold_for_rivals_of_one_origin_with_pruning() {
     check(Scenario {
         origins: &[A, A],
         pruning: true,

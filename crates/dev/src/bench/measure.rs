@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_measurement_works_on_a_real_pair() -> Result<()> {
+    async fn every_measurement_works_on_two_pglogical_servers() -> Result<()> {
         let settings = "fsync = off\ntrack_commit_timestamp = on";
         let system = match System::pglogical(15, settings, 1).await {
             Ok(system) => system,

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_quotations_in_the_list_match() {
+    fn only_messages_quoted_under_unsupported_statements_match_a_refusal() {
         let manual = format!("“a”\n## {SECTION}\n* Keys (“cannot move …\n  to”)\n## Other\n“b”");
         assert_eq!(quotations(&manual).collect::<Vec<_>>(), ["cannot move … to"]);
         assert!(matches("cannot move … to", "ERROR: cannot move a row to another shard"));
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_does_not_permit_every_refusal() {
+    fn an_undocumented_refusal_matches_no_message_quoted_in_the_manual() {
         let message = "ERROR 0A000: a join is not supported with partially stored tables";
         assert_eq!(quotations(MANUAL).find(|quotation| matches(quotation, message)), None);
     }

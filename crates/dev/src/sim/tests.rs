@@ -22,7 +22,7 @@ fn every_seed_is_safe_and_then_converges() {
 }
 
 #[test]
-fn five_nodes_converge_too() {
+fn a_cluster_of_five_nodes_converges() {
     for seed in 1000..1010 {
         let config = Config { nodes: 5, transactions: 80, ..Config::default() };
         if let Err(reason) = run(seed, &config) {

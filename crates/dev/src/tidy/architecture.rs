@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impure_core_is_found() {
+    fn hash_maps_and_async_functions_in_the_core_crate_are_reported() {
         let file = source(
             "crates/core/src/a.rs",
             "use std::collections::HashMap;\n// HashMap\nasync fn f() {}\n",
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_in_pg_is_found() {
+    fn imports_of_cluster_types_in_the_pg_crate_are_reported() {
         let found = |text: &str| check(&source("crates/pg/src/a.rs", text)).len();
         assert_eq!(found("use synapsedb_core::lsn::Lsn;"), 0);
         assert_eq!(found("use synapsedb_core::{change::{A, B}, lsn::Lsn, time};"), 0);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_component_without_invariant_is_found() {
+    fn a_component_without_a_documented_invariant_is_reported() {
         let whole =
             "//! What.\n//! **Runs on:** every node. **Invariant:** x.\npub struct Handle;\n";
         let half = "//! What.\n//! **Runs on:** every node.\npub use handle::{Handle, Task};\n";

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_of_one_machine_is_found() {
+    fn a_machine_specific_path_is_reported() {
         let text = format!("see {}x\nand target{}x\n", MACHINE[0], MACHINE[0]);
         let found = no_machine_paths(&source("a.md", &text));
         assert_eq!(found.iter().map(|finding| finding.line).collect::<Vec<_>>(), [1]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_in_the_decisions_is_found() {
+    fn misnumbered_decision_records_and_missing_sections_are_reported() {
         let text = "# X\n## Context\n## Decision\n## Cost\n";
         let files =
             [source("docs/decisions/001-a.md", text), source("docs/decisions/003-b.md", "")];
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dependency_without_record_is_found() {
+    fn a_dependency_without_a_decision_record_is_reported() {
         let manifest = "[workspace.dependencies]\na = \"1\"\nb = \"1\"\nown = { path = \"x\" }\n";
         let files = [source("Cargo.toml", manifest), source("docs/decisions/001-a.md", "`a`")];
         let found = dependencies(&files);

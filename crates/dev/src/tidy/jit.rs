@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_function_needs_its_own_clause() {
+    fn each_function_that_disables_sequential_scans_must_also_disable_jit() {
         let text = "create function a() set enable_seqscan = off
             set jit = off as $$ select $$;
             create function b() SET enable_seqscan TO 'off' as $$ select $$;

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_below_may_be_named() {
+    fn a_module_can_import_from_lower_layers() {
         assert!(
             found("a/top.rs", "use super::{left, low::{self, X as Y}};\nuse crate::b::C;\n")
                 .is_empty()
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_below_is_found() {
+    fn imports_that_violate_the_layer_order_are_reported() {
         for (path, text, line, word) in [
             ("a/low.rs", "use super::top;\n", 1, "top"),
             ("a/left.rs", "\nuse super::{\n    low,\n    right::{A, B},\n};\n", 4, "right"),
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_of_the_modules_there_are() {
+    fn the_layer_list_must_match_the_declared_modules() {
         let face = FACE.replace("mod right;\n", "mod wrong;\n");
         let found = check(&[source("a/mod.rs", &face)]);
         assert_eq!(found.len(), 2, "{found:?}");

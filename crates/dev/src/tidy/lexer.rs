@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn literals_and_comments_are_no_code() {
+    fn literals_and_comments_are_excluded_from_code() {
         let text = "let a = \"{ // }\"; // {\nlet b = '{'; /* { \n } */ let c = r#\"{\"{\"#;\nfn f<'a>() {}";
         let lines = code(text).lines;
         assert_eq!(lines.iter().map(|line| line.matches('{').count()).sum::<usize>(), 1);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_extent_of_functions_and_tests_is_known() {
+    fn line_ranges_of_functions_and_test_modules_are_detected() {
         let text = "fn one() {\n    x()\n}\nfn two(a: [u8; 3]);\n#[cfg(test)]\nmod tests {\n fn three() {}\n}\n";
         let code = code(text);
         let found: Vec<_> =
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_whole() {
+    fn has_word_matches_only_whole_words() {
         assert!(has_word("use std::collections::HashMap;", "HashMap"));
         assert!(!has_word("let my_HashMap = 1;", "HashMap"));
     }

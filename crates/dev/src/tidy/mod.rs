@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tree_is_tidy() -> Result<()> {
+    fn the_repository_passes_all_tidy_checks() -> Result<()> {
         let findings = check(&crate::binary::root())?;
         let lines: Vec<_> = findings.iter().map(Finding::to_string).collect();
         assert!(lines.is_empty(), "{}", lines.join("\n"));

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_sample_is_found() {
+    fn each_style_violation_in_a_file_is_reported() {
         let body = "    x();\n".repeat(70);
         let text =
             format!("fn long() {{\n{body}}}\n// {}\n{}\n", concat!("TO", "DO"), "x".repeat(121));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_do_not_count_as_length() {
+    fn test_modules_do_not_count_toward_the_file_length_limit() {
         let many = "const A: u8 = 1;\n".repeat(FILE_LINES_MAX);
         let tests = format!("//! A sentence of it.\n#[cfg(test)]\nmod tests {{\n{many}}}\n");
         assert!(messages("a.rs", &tests).is_empty());

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn time_counts_only_while_the_thread_is_blocked() {
+    async fn probe_duration_counts_only_the_time_that_the_thread_is_blocked() {
         let runnable = || {
             let started = Instant::now();
             while started.elapsed() < Duration::from_secs(1) {

@@ -124,7 +124,7 @@ async fn a_recreated_role_inherits_nothing(cluster: &Cluster, admin: &Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_node_obeys_the_primary_while_it_is_reachable() {
+async fn logins_on_a_lagging_node_use_the_roles_of_the_primary_while_it_is_reachable() {
     let cluster = failover::cluster(failover::tolerate_silence).await;
     failover::pause(&cluster).await;
     let primary = cluster.node(1).agent_server();

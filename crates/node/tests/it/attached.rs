@@ -125,7 +125,7 @@ async fn join_copy_of_archiving_node(cluster: &mut synapsedb_dev::Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_debian_server_passes_on_its_settings_and_gets_no_sample_tables() {
+async fn a_copy_of_a_debian_server_inherits_its_settings_and_sample_tables_are_opt_in() {
     let mut cluster = crate::cluster(1).await;
     let source = cluster.node(1);
     source.stop();

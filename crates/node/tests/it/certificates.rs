@@ -104,7 +104,7 @@ async fn rotation_replaces_a_lost_ca_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rotation_awaits_a_node_that_crashes_and_returns_expired() {
+async fn rotation_waits_for_a_crashed_node_that_returns_with_an_expired_certificate() {
     let cluster = binary().lay_out(3);
     for node in cluster.nodes() {
         node.configure("tls.required", true);

@@ -473,7 +473,7 @@ async fn template_without_connections_does_not_block_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn creation_ignores_open_transactions_and_precedes_all_statements() {
+async fn create_database_ignores_open_transactions_and_is_replicated_before_any_write_to_it() {
     let cluster = cluster().await;
     let (first, write) = (cluster.node(1), router(&cluster, 2));
     unadopted_database_acknowledges_no_quorum_commit(first).await;

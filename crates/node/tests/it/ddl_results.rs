@@ -139,7 +139,7 @@ async fn import_is_replicated_to_a_node_that_cannot_use_the_foreign_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_view_has_the_rows_of_the_origin_and_a_failed_refresh_is_no_gap() {
+async fn view_rows_match_the_origin_and_a_failed_refresh_is_a_gap_only_for_an_unpopulated_view() {
     let cluster = unverified_cluster(3).await;
     crate::failover::make_primary(&cluster, 1).await;
     let (endpoint, peer) = (cluster.write_endpoint(), cluster.node(2));

@@ -156,7 +156,7 @@ async fn ddl_of_an_event_trigger_follows_its_statement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_depend_on_the_node_cause_no_difference() {
+async fn generated_index_names_and_dropped_regclass_values_cause_no_difference() {
     let cluster = shared().await;
     let node = cluster.node(1);
     node.sql(

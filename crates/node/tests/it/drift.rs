@@ -218,7 +218,7 @@ async fn warnings_end_when_their_table_is_dropped(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clash_of_ddl_without_a_majority_is_quarantined_and_reported() {
+async fn conflicting_ddl_without_a_majority_is_quarantined_and_reported() {
     let cluster = cluster(2).await;
     let (first, second) = (cluster.node(1), cluster.node(2));
     let same = "create table same (id serial primary key, v int); create index same_v on same (v);

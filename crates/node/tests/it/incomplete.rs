@@ -73,7 +73,7 @@ async fn roles(bank: &Bank) -> [&Node; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn incomplete_node_serves_no_reads_and_is_complete_only_once_it_is_equal() {
+async fn incomplete_node_serves_no_reads_until_its_rows_are_repaired() {
     let bank = Bank::start(3, |_| {}).await;
     let ([a, b, c], endpoint) = (roles(&bank).await, bank.endpoint(bank.node(1)));
     let b_number = b.number().to_string();

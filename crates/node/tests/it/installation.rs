@@ -144,7 +144,8 @@ async fn node_trees_and_routine_sources_are_read_on_this_major_version() {
     let node = cluster.node(1);
     let server = node.agent_server();
     node.kill_agent();
-    let begin = "begin; set local session_replication_role = replica; set local search_path = public;";
+    let begin =
+        "begin; set local session_replication_role = replica; set local search_path = public;";
     let script = format!("{begin} {} rollback", include_str!("stored_code.sql"));
     server.session().await.rows(&script).await.unwrap();
 }

@@ -318,7 +318,7 @@ async fn a_canceled_reset_closes_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_change_of_client_and_state_needs_a_reset() {
+async fn a_connection_is_reset_only_when_it_passes_between_clients_after_a_state_change() {
     let pool = Pool::new("counted", "alter database counted set log_statement = 'all'").await;
     let log = pool.cluster.node(1).folder().join("postgres.log");
     let resets = || {
@@ -364,7 +364,7 @@ async fn a_wait_for_the_pool_can_time_out_or_be_canceled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_waiters_leave_the_pool_to_other_clients() {
+async fn clients_that_wait_for_locks_do_not_exhaust_the_pool() {
     let pool = Pool::new("lock_waits", "select").await;
     let (mut holder, mut waiters) = (pool.client().await, Vec::new());
     holder.value("select pg_advisory_lock(1)").await;

@@ -121,7 +121,7 @@ async fn seen_rows_are_never_removed(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn temporal_keys_and_virtual_columns_on_postgresql_18() {
+async fn temporal_keys_and_virtual_columns_are_replicated_on_postgresql_18() {
     let Some(cluster) = crate::cluster_on_18(2, |_| {}).await else { return };
     let tables = "create extension btree_gist;
         create table by_key (id int, room int, during int4range, primary key (room, during without overlaps));

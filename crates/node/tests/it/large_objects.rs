@@ -225,7 +225,7 @@ async fn existing_objects_are_adopted_and_differences_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn additional_databases_have_objects_activity_and_empty_unlogged_tables() {
+async fn additional_databases_replicate_large_objects_list_activity_and_reset_unlogged_tables() {
     let cluster = cluster(2).await;
     make_primary(&cluster, 1).await;
     let endpoint = cluster.write_endpoint();

@@ -71,7 +71,7 @@ async fn fail_over(hosts: &HostCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn isolation_keeps_the_term_and_failover_survives_sudden_latency_with_slow_syncs() {
+async fn an_isolated_node_keeps_its_raft_term_and_failover_works_with_latency_and_slow_syncs() {
     let Some(hosts) = crate::hosts(3) else { return };
     hosts.create(3).await;
     let (isolated, other) =

@@ -97,7 +97,7 @@ async fn await_problem(cluster: &Cluster, problem: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_sides_write_through_a_switchover_a_join_and_a_node_that_is_down() {
+async fn link_replicates_both_ways_across_a_switchover_a_join_and_a_node_outage() {
     let mut cluster = crate::cluster(3).await;
     let Some(postgres) = remote_server(&cluster).await else { return crate::skip("no pglogical") };
     postgres.server().sql(&format!("alter role postgres password '{PASSWORD}'")).await;

@@ -5,7 +5,7 @@ use synapsedb_dev::neighbors::{self, Options};
 use crate::{NOTICED, binary};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ledger_and_last_copies_survive_bad_neighbors() {
+async fn ledger_stays_correct_and_available_during_faults_in_other_tables_and_databases() {
     let kinds = ["migration", "dump", "unappliable-row", "lost-rows-on-primary", "switchover"];
     let options = Options {
         events: kinds.len(),

@@ -78,7 +78,7 @@ async fn an_attached_server_is_restarted_and_restored_with_the_operators_command
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_that_fails_on_one_node_stops_nothing_and_leaves_nothing() {
+async fn a_restore_that_fails_on_one_node_leaves_the_cluster_running_and_no_staging_directory() {
     let cluster = cluster(3).await;
     done(&cluster, &["backup", "now"], &["--node", "1"]);
     let session = cluster.write_endpoint().session().await;

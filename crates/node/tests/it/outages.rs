@@ -42,7 +42,7 @@ fn power_loss_drops_unsynced_data_and_keeps_synced_data() {
 }
 
 #[test]
-fn hosts_have_latency_and_partitions_and_leave_nothing_behind() {
+fn simulated_hosts_inject_latency_and_partitions_and_are_cleaned_up_on_drop() {
     let Some(hosts) = crate::hosts(2) else { return };
     let mut sleeper = hosts.program_command(1, Path::new("sleep")).arg("600").spawn().unwrap();
     let [sender, receiver] = [1, 2].map(|host| {

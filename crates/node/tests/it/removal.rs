@@ -119,7 +119,7 @@ async fn two_lost_nodes_of_five_are_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_is_lost_as_the_source_of_a_join_is_removed_and_learns_of_it() {
+async fn a_host_lost_as_the_source_of_a_join_is_removed_and_reports_its_removal_at_startup() {
     let Some(hosts) = crate::hosts(4) else { return };
     hosts.create(3).await;
     let file = hosts.shared().join("token");

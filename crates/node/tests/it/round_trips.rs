@@ -103,7 +103,7 @@ async fn an_autocommit_insert_with_a_serial_key_takes_one_round_trip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_sequence_read_after_the_commit_is_right_and_never_fails_the_write() {
+async fn lastval_is_correct_after_an_autocommit_insert_and_reading_it_never_fails_the_write() {
     let cluster = crate::shared().await;
     let schema = "
         create schema trailing_read; set local search_path = trailing_read;

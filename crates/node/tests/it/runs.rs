@@ -230,7 +230,7 @@ async fn a_table_is_dropped_and_recreated_between_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compiled_procedures_stay_few_and_are_not_replicated() {
+async fn compiled_procedures_are_limited_in_number_and_are_not_replicated() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     for table in 0..5 {

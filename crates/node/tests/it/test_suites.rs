@@ -30,7 +30,7 @@ const LISTED: &str = "
     where schema not in ('pg_catalog', 'information_schema') group by 1";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_for_another_owner_is_complete_and_survives_cleaners() {
+async fn a_template_copy_for_another_owner_is_complete_and_protects_its_internal_objects() {
     let cluster = cluster(2).await;
     let endpoint = cluster.write_endpoint();
     let superuser = Server { port: endpoint.port, ..admin(cluster.node(1)) };

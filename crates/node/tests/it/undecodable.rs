@@ -31,7 +31,7 @@ async fn cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retries_fail_only_their_own_commits_and_every_node_stays_in_service() {
+async fn undecodable_transactions_fail_only_their_own_commits_and_all_nodes_stay_in_service() {
     let cluster = cluster().await;
     let (endpoint, origin) = (cluster.write_endpoint(), cluster.node(1));
     let (open, prepared) = (endpoint.session().await, endpoint.session().await);

@@ -385,7 +385,7 @@ async fn rows_without_a_key_are_found_by_their_values_and_locked_duplicates_are_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unseen_row_version_is_a_conflict_and_an_unseen_neighbor_is_not() {
+async fn an_unseen_write_conflicts_only_with_writes_to_the_same_row() {
     let votes = Votes::with(
         "create table counters (id int primary key, n int);
          insert into counters select generate_series(1, 3), 0",

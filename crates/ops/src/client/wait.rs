@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_change_once_per_interval() {
+    fn progress_text_that_differs_only_in_numbers_is_updated_once_per_interval() {
         let since = Instant::now();
         let mut displayed = Displayed { text: "12 ms at 0/1A".to_owned(), since };
         assert_eq!(displayed.update("9 ms at 0/2F0".to_owned(), since), "12 ms at 0/1A");

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clock_literals_differ_from_calls_and_sentences() {
+    fn clock_literals_are_detected_but_function_calls_and_prose_are_not() {
         for text in ["date 'Today'", "'[2020-01-01,now)'", "$$yesterday 10:00 UTC$$"] {
             assert!(has_clock_literal(text.as_bytes()), "{text}");
         }

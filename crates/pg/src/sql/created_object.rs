@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replacement_drops_what_the_statement_creates() {
+    fn a_replacement_statement_drops_or_replaces_the_existing_object() {
         for (sql, drop) in [
             ("create table s.\"T\" (i int)", r#"drop table "s"."T" cascade"#),
             ("create index i on s.t (v)", r#"drop index "s"."i" cascade"#),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rename_cannot_have_produced_an_existing_object() {
+    fn a_rename_yields_the_new_table_name_and_no_replacement_statement() {
         let object = CreatedObject::of("alter table a rename to b").unwrap();
         assert_eq!(object, CreatedObject { defines_table: true, ..CreatedObject::new("", "b") });
         assert_eq!(CreatedObject::of("create schema s"), None);

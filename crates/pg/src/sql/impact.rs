@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_alters_only_the_copy() {
+    fn the_probe_statement_alters_a_temporary_copy_and_omits_foreign_keys() {
         let text =
             "alter table t add b int default 1 references u, add foreign key (a) references v";
         let expected = "ALTER TABLE pg_temp.synapsedb_plan ADD COLUMN b int DEFAULT 1";

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_view_is_found_only_as_a_source_of_a_query() {
+    fn pg_prepared_statements_is_found_only_in_the_from_clause_of_a_query() {
         let text = "select 1, pg_prepared_statements.name from t, PG_prepared_statements
             join pg_catalog.pg_prepared_statements p using (name) join own.pg_prepared_statements o using (name);
             create view v as select from pg_prepared_statements";

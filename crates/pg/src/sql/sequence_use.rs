@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_calls_that_are_not_stored() {
+    fn currval_and_lastval_calls_are_reported_except_in_stored_definitions() {
         for (text, expected) in [
             (
                 "select pg_catalog.currval ('s'), own.currval(1), 'lastval()'",

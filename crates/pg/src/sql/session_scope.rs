@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn only_listed_statements_cannot_read_a_parameter() {
+    fn transaction_setup_statements_are_distinguished_from_those_that_may_read_a_parameter() {
         for (text, expected) in [
             ("START TRANSACTION READ ONLY", Opening::Begin),
             ("set local a.b = 'from ('", Opening::Setup),

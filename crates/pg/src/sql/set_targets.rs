@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_names_that_the_text_does_not_show() {
+    fn escaped_bound_and_computed_parameter_names_are_classified() {
         for (text, expected) in [
             (&b"set U&\"a.\\0062\" = 1"[..], Target::Unreadable),
             (b"set a.\xe4 = 1", Target::Unreadable),

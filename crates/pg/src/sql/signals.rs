@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_result_reveals_the_process_id() {
+    fn pg_backend_pid_is_detected_only_where_the_client_can_receive_its_result() {
         for (text, reads) in [
             ("select pg_backend_pid()", true),
             ("select 1, pg_catalog.PG_BACKEND_PID ()::text as pid", true),

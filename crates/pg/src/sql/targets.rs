@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn confined_statements_name_only_rows_of_their_key() {
+    fn only_simple_single_table_statements_are_recognized_as_restricted_to_a_key() {
         let has_key = |sql: &str| {
             confined(sql.as_bytes())
                 .is_some_and(|it| it.target.columns.iter().any(|(name, _)| name == "k"))

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_response_begins_after_the_earlier_requests() {
+    fn the_call_consumes_only_messages_after_the_responses_to_earlier_requests() {
         let mut call = TrailingCall::after(2);
         for tag in *b"CZVEZ" {
             assert!(!call.takes(tag, b"\0\0\0\x01x"));

@@ -126,7 +126,7 @@ const EXHAUSTED: &str = "SYNAPSEDB_TEST_EXHAUSTED";
 
 /// The limit is per process, so this runs in a new process.
 #[test]
-fn an_agent_without_a_free_descriptor_blames_no_server_and_goes_on() {
+fn file_descriptor_exhaustion_is_not_attributed_to_a_server_and_sessions_continue() {
     let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", "tests::breakers::without_a_free_descriptor"])
         .env(EXHAUSTED, "1")
@@ -137,7 +137,7 @@ fn an_agent_without_a_free_descriptor_blames_no_server_and_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by an_agent_without_a_free_descriptor_blames_no_server_and_goes_on"]
+#[ignore = "run by file_descriptor_exhaustion_is_not_attributed_to_a_server_and_sessions_continue"]
 async fn without_a_free_descriptor() {
     if std::env::var_os(EXHAUSTED).is_none() {
         // The limit applies to all tests of a process, so this test needs its own.

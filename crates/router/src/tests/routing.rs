@@ -220,7 +220,7 @@ async fn a_lost_server_is_reported_and_later_sessions_use_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_statement_that_ends_a_lost_transaction_hides_its_loss() {
+async fn statements_that_end_a_lost_transaction_fail_until_a_plain_rollback() {
     let server = Server::start();
     let running = start(config(), &[server.address()], Some(1));
     let client = running.connect(Endpoint::Write).await;

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn no_placeholder_is_left() {
+    fn generated_statements_contain_no_unexpanded_placeholders() {
         let (made, range) = (statements(), Range::default());
         let seen = RowState { content: "1".into(), version: "2".into() };
         for sql in [

@@ -53,7 +53,7 @@ fn numbers(array: &[u8]) -> Vec<Option<i64>> {
 }
 
 #[test]
-fn a_row_is_written_once_and_its_first_writer_must_have_seen_it() {
+fn a_run_writes_only_the_last_change_of_a_row_with_the_bound_of_its_first_writer() {
     let plans = [by_number()];
     let mut run = Run::new(procedure(&[update("1", None)], &plans));
     assert!(push(&mut run, 10, &plans, &[update("1", None), update("2", None)]));

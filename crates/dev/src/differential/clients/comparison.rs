@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_other_clients_are_never_allowed() {
+    fn values_leaked_from_another_client_are_a_mismatch() {
         let mut comparison = Comparison::default();
         for (client, column, expected, actual, is_match) in [
             (1, "app.tenant", None, Some(""), false),

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_existing_names_can_be_omitted() -> Result<()> {
+    fn omitting_an_unknown_name_from_the_grammar_is_an_error() -> Result<()> {
         let mut grammar = Grammar::built_in(Storage::Replicated)?;
         grammar.omit("ltree")?;
         grammar.omit("ddl.change_type")?;

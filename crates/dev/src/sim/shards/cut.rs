@@ -137,7 +137,7 @@ fn replicate(shortcut: Shortcut, s: State, steps: &mut Steps<State>) {
 }
 
 #[test]
-fn snapshots_at_a_cut_agree_only_without_shortcuts() {
+fn snapshots_at_a_consistent_cut_agree_and_every_protocol_rule_is_necessary() {
     assert_eq!(violations(|s, steps| model(Shortcut::None, s, steps)), [""; 0]);
     for (shortcut, violation) in [
         (Shortcut::NoRound, "stale read"),

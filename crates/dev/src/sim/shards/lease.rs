@@ -112,7 +112,7 @@ fn advance(change: Change) -> Change {
 }
 
 #[test]
-fn leased_reads_are_current_only_without_shortcuts() {
+fn reads_under_a_lease_are_never_stale_and_every_protocol_rule_is_necessary() {
     assert_eq!(violations(|s, steps| model(Shortcut::None, s, steps)), [""; 0]);
     for shortcut in [
         Shortcut::DdlIgnoresPromise,

@@ -80,7 +80,7 @@ fn model(shortcut: Shortcut, class: Class, s: State, steps: &mut Steps<State>) {
 }
 
 #[test]
-fn a_commit_follows_earlier_commits_only_without_shortcuts() {
+fn a_commit_is_visible_only_after_earlier_commits_and_every_protocol_rule_is_necessary() {
     for class in [Class::Off, Class::Local, Class::Quorum] {
         assert_eq!(
             violations(|s, steps| model(Shortcut::None, class, s, steps)),

@@ -11,7 +11,7 @@ use crate::orphans::bank::{Bank, Stalled, deposit, waiting_session};
 const QUARANTINED: &str = "select sqlstate, count(*) from synapsedb.quarantine group by 1";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unreachable_foreign_server_is_quarantined_and_a_full_disk_is_not() {
+async fn an_unreachable_foreign_server_causes_quarantine_but_a_full_disk_does_not() {
     let bank = Bank::start(3, |_| {}).await;
     let [a, b, c] = roles(&bank).await;
     only_here(c, "create extension dblink").await;

@@ -36,7 +36,7 @@ impl Dump {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_yield_to_a_drain_which_still_detects_the_writes_of_their_node() {
+async fn draining_a_table_does_not_wait_for_readers_but_detects_writes_on_their_node() {
     let bank = Bank::start(3, |_| {}).await;
     let [a, _, c] = roles(&bank).await;
     let endpoint = bank.endpoint(a);
@@ -65,7 +65,7 @@ async fn readers_yield_to_a_drain_which_still_detects_the_writes_of_their_node()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dump_yields_to_commits_and_databases_that_wait_for_its_node() {
+async fn a_dump_is_interrupted_when_a_commit_or_another_database_waits_for_its_node() {
     let bank = Bank::start(2, |_| {}).await;
     let primary = bank.primary(bank.node(1)).await;
     let (endpoint, replica) = (bank.endpoint(primary), bank.others(primary)[0]);
@@ -100,7 +100,7 @@ async fn route(session: &Session) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dump_outlasts_a_truncate_and_only_its_databases_reads_leave_the_node() {
+async fn a_dump_delays_a_truncate_and_only_reads_of_its_database_are_routed_elsewhere() {
     let bank = Bank::start(3, |node| node.configure("router.read_lag_max_ms", 6_000)).await;
     let [a, _, c] = roles(&bank).await;
     let tenant = create_tenant(&bank, a, ARCHIVE).await;

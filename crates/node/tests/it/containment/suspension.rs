@@ -11,7 +11,7 @@ use crate::orphans::bank::Bank;
 const COUNT: &str = "select count(*) from visit";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn suspension_outlasts_maintenance_and_excludes_a_returning_replica() {
+async fn a_database_stays_suspended_during_vacuum_and_a_returning_replica_serves_no_stale_rows() {
     let bank = Bank::start(3, |node| {
         node.configure("replication.database_idle_ms", 2_000);
         node.configure("replication.verify.background_percent", 0);

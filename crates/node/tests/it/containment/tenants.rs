@@ -151,7 +151,7 @@ async fn assert_suspect_postpones(orphan: &str, reason: &str, contents: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_resume_three_databases_at_a_time() {
+async fn at_most_three_suspended_databases_are_resumed_concurrently_for_clients() {
     let bank = Bank::start(2, |node| node.configure("replication.database_idle_ms", 2_000)).await;
     let primary = bank.primary(bank.node(1)).await;
     let names: Vec<_> = (0..6).map(|number| format!("tenant_{number}")).collect();

@@ -19,7 +19,7 @@ async fn await_state(node: &Node, expected: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_moves_on_from_a_holder_that_is_cut_off() {
+async fn the_ddl_lock_passes_to_another_node_when_its_holder_is_partitioned() {
     let cluster = binary().lay_out(3);
     cluster.node(2).configure("schema.without_majority", "refuse");
     cluster.start().await;

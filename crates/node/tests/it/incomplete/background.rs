@@ -103,7 +103,7 @@ async fn value_that_both_replicas_share_never_overwrites_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rows_that_a_trigger_archives_remain_and_excluding_the_table_restores_reads() {
+async fn rows_written_by_a_replica_trigger_are_kept_and_excluding_their_table_restores_reads() {
     let bank = start().await;
     let ([a, _, c], endpoint) = (roles(&bank).await, bank.endpoint(bank.node(1)));
     endpoint.sql(&format!("create table archive (id int) partition by list (id);
@@ -152,8 +152,7 @@ async fn failover_does_not_wait_when_all_nodes_differ_or_all_successors_are_susp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn corrupt_replica_is_avoided_and_a_corrupt_primary_yields_but_a_raised_error_changes_nothing()
- {
+async fn corruption_excludes_a_replica_and_replaces_a_primary_but_a_user_error_does_not() {
     let bank = start().await;
     let [a, b, c] = roles(&bank).await;
     // Verification casts the bounds of its ranges to the type of the key.
@@ -257,7 +256,7 @@ async fn views_and_extension_tables_only_warn_and_references_to_dropped_objects_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rewritten_table_is_verified_before_the_next_pass_which_survives_a_restart() {
+async fn rewritten_table_is_verified_early_and_verification_status_survives_a_restart() {
     let bank = Bank::start(3, |node| {
         node.configure("replication.verify.background_percent", 100);
         node.configure("replication.verify.background_interval_ms", 3_600_000);

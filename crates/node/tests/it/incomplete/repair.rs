@@ -64,7 +64,7 @@ async fn rows_that_the_primary_has_lost_survive_the_repair_of_a_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_differences_wait_for_an_operator_whose_repair_keeps_all_replaced_rows() {
+async fn differences_outside_a_gap_need_a_manual_repair_that_logs_all_replaced_rows() {
     let bank = start().await;
     let [a, _, c] = roles(&bank).await;
     spoil(c, "insert into ledger select g, 1, 1 from generate_series(101, 130) g").await;
@@ -133,7 +133,7 @@ async fn quarantined_truncate_and_a_renamed_keyless_column_are_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn difference_gap_of_an_earlier_release_becomes_a_suspicion_and_changes_no_row() {
+async fn difference_recorded_as_a_gap_by_an_earlier_release_only_marks_the_node_suspect() {
     let bank = start().await;
     let [a, b, _] = roles(&bank).await;
     spoil(

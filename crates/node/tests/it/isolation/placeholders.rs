@@ -71,7 +71,7 @@ async fn a_parameter_exists_only_for_the_client_that_has_set_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_leaves_a_connection_with_another_clients_parameter() {
+async fn a_transaction_does_not_see_the_custom_parameter_of_another_client() {
     let pool = Pool::new("foreign_parameters", SETUP).await;
     let (setter, end) = (q("set app.tenant = x"), q("rollback"));
     let insert = "insert into audit default values returning actor, current_setting('work_mem')";

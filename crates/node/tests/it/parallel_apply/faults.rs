@@ -10,7 +10,7 @@ use super::gate::{Gate, Point};
 use crate::NOTICED;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_transaction_is_applied_once_and_readers_see_prefixes() {
+async fn each_transaction_is_applied_once_and_becomes_visible_in_commit_order_despite_faults() {
     let cluster =
         start(|cluster| cluster.node(2).configure("replication.apply_group_max", 1)).await;
     Gate::install(cluster.node(2)).await;

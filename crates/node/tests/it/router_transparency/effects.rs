@@ -205,7 +205,7 @@ async fn audit_triggers_and_common_extensions_keep_transaction_pooling() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_do_not_wait_in_turn_for_a_locked_definition() {
+async fn a_locked_function_definition_does_not_cause_a_lock_timeout_for_every_session() {
     let cluster = crate::cluster(1).await;
     let objects = "create table item (note text);
         create function context() returns text return (select set_config('app.a', note, true) from item)";

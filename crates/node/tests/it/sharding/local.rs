@@ -25,7 +25,7 @@ const SETUP: &str = "create table t (k int primary key, v int); insert into t se
 const OPPORTUNITY: Duration = Duration::from_millis(200);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shard_local_statements_are_cheap_and_never_stale() {
+async fn shard_local_statements_avoid_coordination_and_never_read_stale_rows() {
     let sharded = Sharded::start(SETUP).await;
     let sql = "select relation, writes from synapsedb.shard_local_tables() order by relation::text";
     let local = sharded.cluster.node(1).agent_server().rows(sql).await;

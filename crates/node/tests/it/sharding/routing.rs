@@ -15,7 +15,7 @@ const SETUP: &str = "create table kind (id int primary key); insert into kind va
 const NODE: &str = "(select node from synapsedb.node)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_run_on_the_owner_and_commit_by_what_they_wrote() {
+async fn transactions_run_on_the_shard_owner_and_take_a_vote_if_their_writes_require_it() {
     let sharded = Sharded::start(SETUP).await;
     routes(&sharded).await;
     votes(&sharded).await;

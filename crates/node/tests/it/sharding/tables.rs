@@ -9,7 +9,7 @@ use crate::drivers;
 use crate::not_replicated::psql;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn distribution_follows_ddl_or_refuses_it() {
+async fn distribution_is_preserved_across_ddl_and_incompatible_ddl_is_refused() {
     let sharded = Sharded::start("create table t (k int, day int, v int, f float, primary key (k, day))
         partition by list (day); create table t1 partition of t for values in (1);
         insert into t select i, 1, i from generate_series(1, 99) i; select synapsedb.distribute('t', 'K')").await;

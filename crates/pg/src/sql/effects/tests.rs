@@ -110,7 +110,7 @@ fn routines_have_the_effects_of_their_statements() {
 }
 
 #[test]
-fn unknown_code_sets_the_parameters_that_it_names() {
+fn dynamic_sql_is_assumed_to_set_the_parameters_that_it_names() {
     for body in [
         "q := format('RESET ROLE; SET app.a = %L', b); execute q",
         "execute 'SET app.a = ' || b",

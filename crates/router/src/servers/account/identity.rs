@@ -110,7 +110,7 @@ mod tests {
     use crate::testing::node;
 
     #[test]
-    fn only_a_new_oid_with_an_unproved_verifier_replaces_a_role() {
+    fn a_role_counts_as_replaced_only_if_both_its_oid_and_its_verifier_change() {
         let (mut identity, start) = (RoleIdentity::default(), Instant::now());
         for (second, role, expected) in [
             (1, None, Unchanged),

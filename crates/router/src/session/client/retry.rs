@@ -187,7 +187,7 @@ mod tests {
     use synapsedb_pg::sql::traits::Traits;
 
     #[test]
-    fn only_known_functions_are_harmless() {
+    fn only_calls_of_unknown_functions_are_flagged() {
         for harmless in [
             "select 1",
             "select (1 + 2) * (3)",

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_kept_until_its_lock_may_be_released() {
+    fn the_written_table_is_tracked_until_its_lock_may_have_been_released() {
         for (text, tag, body, name) in [
             ("begin; UPDATE s.Account set n = 1", b'Z', "T", "account"),
             ("insert into t (n) values (1)", b'C', "INSERT 0 1\0", "t"),

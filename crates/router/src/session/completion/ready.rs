@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ready_is_sent_once_after_the_last_hold() {
+    fn ready_for_query_is_sent_once_after_the_last_hold_is_released() {
         for holds in [[Hold::Token, Hold::Ddl], [Hold::Ddl, Hold::Token]] {
             let (mut gate, mut out) = (ReadyGate::default(), Vec::new());
             holds.iter().for_each(|hold| gate.set(*hold, true));

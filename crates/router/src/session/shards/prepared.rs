@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_statements_that_run_a_query_execute_a_name() {
+    fn execute_of_a_prepared_statement_is_distinguished_from_other_uses_of_the_keyword() {
         let mut texts = PreparedTexts::default();
         let sql = "prepare a as select 1; grant execute on function f to r; execute a; \
             create trigger t after insert on t execute function f(); create table c as execute b";

@@ -26,7 +26,7 @@ struct Keys {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn borrowed_rows_agree_with_concurrent_commits() {
+async fn statements_on_rows_borrowed_from_other_nodes_see_concurrent_commits_atomically() {
     let sharded = Sharded::start(SETUP).await;
     distribute(&sharded.cluster, &[("entry", "k"), ("line", "k"), ("cart", "k")], 2).await;
     await_owners(&sharded.cluster, 3).await;

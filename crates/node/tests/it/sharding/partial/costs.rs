@@ -9,7 +9,7 @@ use crate::NOTICED;
 use crate::sharding::{Sharded, retry};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_nodes_shards_and_reads_cost_little() {
+async fn skipped_transactions_share_commits_and_cross_shard_reads_pause_only_two_owners() {
     let setup = "create table t (k int primary key, v int); insert into t select generate_series(1, 199), 0;
         create table obstacle (k int); select synapsedb.distribute('t', 'k'), synapsedb.distribute('obstacle', 'k')";
     let sharded = Sharded::start(setup).await;

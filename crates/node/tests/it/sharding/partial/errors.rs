@@ -25,7 +25,7 @@ const SETUP: &str = "create table ticket (id serial primary key, k int);
     select synapsedb.distribute('item', 'k')";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_keys_and_locks_are_those_of_one_server() {
+async fn errors_keys_and_locks_behave_as_on_one_server() {
     let sharded = Sharded::start(SETUP).await;
     let session = sharded.session().await;
     row_versions(&sharded, &session).await;

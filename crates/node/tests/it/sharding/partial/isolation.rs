@@ -3,7 +3,7 @@
 use super::{distribute, retry};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policies_on_other_nodes_use_no_plan_of_another_time_zone() {
+async fn row_security_policies_on_other_nodes_use_the_time_zone_of_the_client() {
     let cluster = crate::cluster(3).await;
     let setup = "create table sale (id int primary key, sold timestamptz);
         insert into sale select generate_series(1, 300), '2025-12-31 20:00+00';

@@ -97,7 +97,7 @@ async fn migrations_have_the_results_and_errors_of_a_single_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_concurrent_build_warns_if_a_value_can_be_too_long() {
+async fn a_concurrent_index_build_warns_if_a_value_can_be_too_long() {
     let sharded =
         Sharded::start(&format!("{TABLES}; select synapsedb.distribute('item', 'k')")).await;
     distribute(&sharded.cluster, &[("item", "k")], 2).await;

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_precedes_the_copies_and_alone_verifies_the_row() {
+    fn a_row_is_locked_on_its_owner_first_and_verified_only_there() {
         let locks =
             lock(&mut Ledger::default(), &request(Cause::Lock, 4, true), Conditions::default(), 1);
         let summary = Vec::from_iter(locks.iter().map(|(node, lock)| (*node, lock.digest)));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_takes_a_nowait_lock_without_waiting_and_no_skippable_lock() {
+    fn a_retry_does_not_wait_for_nowait_locks_and_omits_skip_locked_locks() {
         for (policy, expected) in [
             (WaitPolicy::Wait, &[true][..]),
             (WaitPolicy::NoWait, &[false]),
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_in_advance_needs_verification_only_under_a_kept_snapshot() {
+    fn a_lock_acquired_before_a_retry_is_verified_only_if_the_snapshot_is_kept() {
         for (keeps_snapshot, expected) in [(false, 0), (true, 1)] {
             let conditions =
                 Conditions { keeps_snapshot, is_compound: true, policy: WaitPolicy::Wait };
