@@ -47,7 +47,8 @@ const SWEEPS_OF_PERIOD: u32 = 60;
 /// The idle timeout of a connection that no client can need. PostgreSQL waits five seconds for the sessions of a
 /// database that is being dropped.
 const CLIENTLESS_MAX: Duration = Duration::from_secs(2);
-/// The same for the main database, which cannot be dropped, unless idle connections count against a connection limit.
+/// Like [`CLIENTLESS_MAX`], for the main database, which cannot be dropped. It does not apply if idle connections count
+/// against a connection limit.
 const MAIN_CLIENTLESS_MAX: Duration = Duration::from_secs(30);
 /// A client that has sent a request within this time is expected to send another soon.
 const BUSY_WITHIN: Duration = Duration::from_millis(200);
@@ -123,7 +124,7 @@ impl Task {
             }
         };
         let ddl = schema_version::follow_server(&overview.cluster);
-        // The workers determine when it ends.
+        // The router runs until the workers have ended.
         tokio::select! {
             _ = async { tokio::join!(drain, certificates, sweeping, ddl) } => Ok(()),
             ended = all => ended.map(drop),
@@ -244,8 +245,9 @@ impl Thread {
         &self.acceptor.worker
     }
 
-    /// Notifies the sessions that the agent is stopping. A busy client is notified after its next response. At other
-    /// times it may be sending, and would get an error where its pool could have opened another connection.
+    /// Notifies the sessions that the agent is stopping. A busy client is notified after its next response. At any
+    /// other time the client may be sending a request, which would fail although the client's pool could have opened
+    /// another connection.
     fn dismiss(&self) {
         for entry in self.worker().sessions.borrow().values() {
             let is_busy = entry.asked.get().is_some_and(|asked| asked.elapsed() < BUSY_WITHIN);
@@ -577,7 +579,8 @@ async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
     }
 }
 
-/// Does what a cancel request for a dedicated connection cannot do on the server that issued its key.
+/// Handles the part of a cancel request for a dedicated connection that the server which issued the key cannot: cancels
+/// a wait in the router, and forwards the request if the session has moved to another connection.
 fn cancel_dedicated(worker: &Worker, key_data: &[u8]) {
     for entry in worker.sessions.borrow().values() {
         let Some(current) = entry.current.borrow().clone() else { continue };

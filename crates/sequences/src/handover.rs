@@ -23,7 +23,7 @@ pub(super) const SERVICE: &str = "sequences.handover";
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that has sent or received no heartbeat for this long is not waited for.
 const HEARTBEAT_AGE_MS_MAX: u64 = 500;
-/// The same once the request has been sent: a busy member must not be mistaken for a failed one.
+/// The heartbeat age limit after the request is sent. It is higher so that a busy member is not considered failed.
 const PENDING_HEARTBEAT_AGE_MS_MAX: u64 = 3000;
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long writes wait for the new primary to announce its runs.
@@ -175,7 +175,8 @@ async fn accept(
     Ok(is_accepted)
 }
 
-/// There is no response if the member is down or runs an earlier release. Its replicated reservations apply then.
+/// Requests a member's response. Returns `None` if the member is down or runs an earlier release, in which case its
+/// replicated reservations apply.
 async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Response> {
     let is_healthy = |age_ms_max: u64| {
         let view = node.gossip.view();
@@ -204,7 +205,8 @@ async fn request(node: &ThisNode, member: NodeId, epoch: Epoch) -> Option<Respon
         .ok()
 }
 
-/// A member that can send but not receive would never get the request.
+/// Whether a member is healthy, and has both sent and received heartbeats recently. A member that can send but not
+/// receive would never get the request.
 fn can_respond(member: &MemberView, age_ms_max: u64) -> bool {
     let Some(silent_ms) = member.heartbeat_age_ms else { return false };
     let received_ms =

@@ -250,15 +250,15 @@ impl Server {
         unless_refused(self.0.query_again(sql, &[&positions]).await).map(|rows| rows.is_some())
     }
 
-    /// Advances such sequences to the positions that the primary has replicated.
+    /// Advances undivided sequences to the positions that the primary has replicated.
     pub(super) async fn follow_undivided(&self, sequences: &[&Sequence]) -> Result<()> {
         let oids: Vec<_> = sequences.iter().map(|sequence| sequence.oid).collect();
         let sql = "select synapsedb.follow_undivided_sequences($1)";
         unless_refused(self.0.query_again(sql, &[&oids]).await).map(drop)
     }
 
-    /// Moves such a sequence past the values that a failed primary may have used.
-    /// Returns whether it may still repeat some.
+    /// Moves an undivided sequence past the values that a failed primary may have used. Returns whether the sequence
+    /// may still return duplicates.
     pub(super) async fn continue_undivided(&self, sequence: &Sequence) -> Result<bool> {
         let sql = "select synapsedb.continue_undivided_sequence($1)";
         let rows = unless_refused(self.0.query_again(sql, &[&sequence.oid]).await)?;

@@ -15,7 +15,8 @@ use super::server::{Mark, MarkKey, Sequence};
 /// How long the search may delay the writes of a new primary.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Extends the reservations of the `failed` node to such values. `replicated` has the rows that these override.
+/// Extends the reservations of the `failed` node to the values that it has stored without announcing them. `replicated`
+/// has the rows that the extended reservations override.
 pub(super) async fn reserve(
     allocator: &mut Allocator,
     view: &ClusterView,

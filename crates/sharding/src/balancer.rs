@@ -44,7 +44,7 @@ pub(crate) struct Summary {
 pub(crate) struct Balancer {
     pub(crate) agent: Arc<Agent>,
     pause: switchover::Handle,
-    /// Since when all routers know that tables are distributed. It is locked during a request.
+    /// The time since which all routers have known that tables are distributed. The mutex is held during a request.
     known_since: Mutex<Option<Instant>>,
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn placements(agent: &Agent) -> Result<Placements> {
     Ok(catalog.partial.as_ref().map(|schema| schema.placements.clone()).unwrap_or_default())
 }
 
-/// Makes a catalog that of the router.
+/// Analyzes a catalog, and installs it as the router's catalog.
 pub(crate) async fn adopt(routing: &Routing, text: Arc<CatalogText>) -> Result<Arc<Catalog>> {
     let (mut analyzer, digest) = (routing.analyzer.clone().lock_owned().await, text.digest);
     let (known_digest, known) = routing.analyzed.lock().clone();

@@ -1,4 +1,4 @@
-//! Waits until this node shows everything that the other owners have acknowledged.
+//! Waits until all commits that the other owners have acknowledged are visible on this node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,8 @@ use crate::agent::{ATTEMPT, Agent};
 
 /// Returns the node's last commit, and then the version of its shard map.
 const POSITION: &str = "shards.position";
-/// How long an open transaction may block the rows of their owner. It cannot commit, and holds up the whole node.
+/// How long an open transaction may block the changes from the rows' owner. Such a transaction
+/// cannot commit, and delays the whole node.
 const BLOCKED_MAX: Duration = Duration::from_millis(100);
 
 pub(crate) fn serve(agent: &Arc<Agent>) {
@@ -77,7 +78,8 @@ async fn positions(agent: &Agent) -> Result<VersionVector> {
     }
 }
 
-/// An owner that has failed counts by the end of its term. Does not return if `state` is outdated.
+/// Queries the other owners for their positions. For an owner that has failed, the end of its term is used. Does not
+/// return if `state` is outdated.
 async fn positions_in(agent: &Agent, state: &ClusterState) -> Result<VersionVector> {
     let ask = async |node| {
         let response = agent.cluster.peers.call_json(node, POSITION, &(), ATTEMPT).await;

@@ -1,4 +1,4 @@
-//! Lets the transactions of all routers gather on their owner, so that they share one round.
+//! Groups the transactions of all routers on their owner, so that they share one round.
 //!
 //! A group starts when it has as many members as overlapped with the previous round, or after a limited delay.
 //! To the protocol, a request that waits here is a delayed message.
@@ -22,7 +22,7 @@ pub(crate) struct Gathering {
 
 #[derive(Default)]
 struct State {
-    /// The total numbers of requests.
+    /// The total number of requests that have arrived.
     arrived: u64,
     released: u64,
     /// The size of a complete group.

@@ -17,7 +17,8 @@ const LEASE_MS: u64 = READ_LEASE.as_millis() as u64;
 /// The end of a lease is not used. That allows for clock drift, and lets a transaction's round start before any DDL
 /// commits, which could wait for the transaction's locks.
 const MARGIN_MS: u64 = 50;
-/// Up to this number of requests in progress, a transaction sends its own, which can still join the owner's next round.
+/// The maximum number of requests in progress. Below this limit, a transaction sends its own request, which can still
+/// join the owner's next round.
 const REQUESTS_MAX: usize = 4;
 
 /// The epoch and the version of the shard map.
@@ -51,7 +52,7 @@ impl Default for Owner {
 
 type CatchUpResult = Result<Round, Arc<anyhow::Error>>;
 
-/// Times are those of the lease clock.
+/// The state of the read lease. Times are measured on the lease clock.
 #[derive(Default)]
 struct Lease {
     grant: Option<(Grant, Ownership)>,
@@ -97,7 +98,7 @@ impl Owner {
         }
     }
 
-    /// Returns the leased shards, and whether the caller must request a lease. Occasional use is not worth one.
+    /// Returns the leased shards, and whether the caller must request a lease. Occasional use does not justify a lease.
     pub(crate) fn use_lease(&self, ownership: Ownership, digest: u64) -> (ShardSet, bool) {
         let (mut lease, now_ms) = (self.lease.lock(), lease_clock_ms());
         let is_frequent = now_ms < std::mem::replace(&mut lease.used_ms, now_ms) + LEASE_MS / 2;

@@ -14,7 +14,7 @@ use synapsedb_core::shard::COUNT;
 use crate::agent::{ATTEMPT, Agent};
 
 const REPORT: &str = "shards.report";
-/// In how many rounds of five seconds the rows are estimated once.
+/// The rows are estimated once in this many rounds of five seconds each.
 const ROUNDS_PER_ESTIMATE: u64 = 6;
 
 /// The state of a node.

@@ -1,4 +1,4 @@
-//! Serves the router: has the node of a transaction catch up, and keeps that node's catalog.
+//! Serves the router: makes the node of a transaction catch up, and caches that node's catalog.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -33,7 +33,8 @@ use crate::{catalog, catch_up};
 
 /// Takes the version of the caller's shard map and the digest of its catalog. Returns the catalog if it differs.
 const CATCH_UP: &str = "shards.catch_up";
-/// The same, but also returns the positions that the node shows. Agents before [`Level::CONTAINMENT`] lack it.
+/// Like [`CATCH_UP`], but also returns the node's visible positions. Agents before
+/// [`Level::CONTAINMENT`] lack this service.
 const ROUND: &str = "shards.round";
 
 /// The sharding manager of this node.
@@ -42,7 +43,7 @@ pub struct Handle(Arc<Shared>);
 
 struct Shared {
     cluster: ClusterHandles,
-    /// The transactions of the main database take no lock to find this.
+    /// The routing state of the main database. It is kept separately so that transactions find it without a lock.
     main: Arc<Routing>,
     additional: Mutex<BTreeMap<DatabaseId, Arc<Routing>>>,
     /// The relays of the databases whose components run.
@@ -50,7 +51,7 @@ struct Shared {
     tickets: Mutex<BTreeMap<DatabaseId, Weak<Tickets>>>,
     grantors: Mutex<BTreeMap<DatabaseId, Weak<Grantor>>>,
     data_dir: Option<PathBuf>,
-    /// The router's workers have event loops of their own.
+    /// The runtime on which requests are spawned, because the router's workers have their own event loops.
     runtime: tokio::runtime::Handle,
 }
 

@@ -154,7 +154,7 @@ pub enum SpoolError {
         /// The actual identity.
         found: SpoolId,
     },
-    /// Another process or task has it open for writing.
+    /// Another process or task has the spool open for writing.
     #[error("the spool {} is in use by another writer; stop the other agent first", dir.display())]
     InUse {
         /// The directory.
@@ -238,7 +238,7 @@ struct SharedState {
     dir: PathBuf,
     id: SpoolId,
     config: Config,
-    /// By number, without gaps, never empty.
+    /// The segments by number. There is always at least one, and the numbers have no gaps.
     segments: Mutex<BTreeMap<u64, Arc<Segment>>>,
     tail: watch::Receiver<Lsn>,
     /// The end of the last visible transaction in its origin's WAL.
@@ -246,7 +246,8 @@ struct SharedState {
 }
 
 impl SharedState {
-    /// Must be updated after the tail, so that a reader of the end position finds the transaction that ends there.
+    /// Publishes the end position. Must be called after the tail is updated, so that a reader of the end position finds
+    /// the transaction that ends there.
     fn tail_ends(&self, end_lsn: Lsn) {
         self.tail_end.store(end_lsn.0, Ordering::Release);
     }
@@ -310,10 +311,10 @@ impl Spool {
         Ok(gone)
     }
 
-    /// The commit LSN of the last transaction before `lsn`, which need not be kept itself.
+    /// The commit LSN of the last transaction before `lsn`. That transaction itself may already have been deleted.
     ///
     /// # Errors
-    /// [`SpoolError::Gone`] when more than that was deleted; [`SpoolError::Io`] and [`SpoolError::Corrupt`].
+    /// [`SpoolError::Gone`] when later transactions were deleted too; [`SpoolError::Io`] and [`SpoolError::Corrupt`].
     pub fn commit_before(&self, lsn: Lsn) -> Result<Lsn, SpoolError> {
         let begins = self.shared.segments().values().rev().map(|segment| segment.before).find(
             // Zero marks the start of the spool, which precedes every position.
@@ -332,7 +333,7 @@ impl Spool {
         Ok(last)
     }
 
-    /// Whether both refer to the same opening of a spool.
+    /// Whether both handles refer to the same open instance of a spool.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.shared, &other.shared)
     }

@@ -19,7 +19,8 @@ use super::verify::{Comparisons, differences};
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-/// The pause after an unsuccessful attempt, as a multiple of its duration. It doubles from the first to the second.
+/// The minimum and maximum pause after an unsuccessful attempt, as multiples of its duration. The
+/// pause doubles each time.
 const PAUSE_FACTORS: (u32, u32) = (2, 64);
 
 /// Reports and closes gaps until the server fails.
@@ -92,7 +93,7 @@ async fn keep_reported(node: &ThisNode) -> Result<()> {
     }
 }
 
-/// Notices the gaps that have committed, and those whose quarantined changes were removed.
+/// Reloads the gaps, to detect newly committed gaps and those whose quarantined changes were removed.
 async fn keep_loaded(node: &ThisNode) -> Result<()> {
     loop {
         await_gap(node).await?;

@@ -26,14 +26,14 @@ use crate::servers::traffic::Traffic;
 
 /// The maximum size of one read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
-/// The shorter timeout while other clients wait for the next agent.
+/// The shorter timeout for a client's final message, used while other clients wait for the next agent.
 const HURRIED_FAREWELL: Duration = Duration::from_millis(20);
 
-/// The worker, as its sessions see it; everything that belongs to one client is in its session.
+/// The state that a worker's sessions share. The state of an individual client is in its session.
 pub(crate) struct Worker {
     pub(crate) servers: Rc<Servers>,
     pub(crate) routes: Rc<Routes>,
-    /// Read for each query.
+    /// The cached configuration, which is read for each query.
     config: RefCell<CachedConfig>,
     /// The worker's index among the workers of this agent.
     index: u16,
@@ -80,7 +80,7 @@ impl Worker {
             analyses: RefCell::default(),
             permit_statement: OnceCell::new(),
             catalogs: Catalogs::default(),
-            // Start elsewhere than the previous agent, whose sessions may be handed over.
+            // A random start avoids the numbers of the previous agent, whose sessions may be handed over.
             next_session: Cell::new(rand::random()),
         }
     }

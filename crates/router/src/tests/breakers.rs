@@ -76,7 +76,7 @@ async fn door(to: u16) -> Proxy {
 async fn reads_are_attempted_even_if_all_circuit_breakers_are_open() {
     let servers = [Server::start(), Server::start()];
     let doors = [door(servers[0].port).await, door(servers[1].port).await];
-    // No machine needs half of this time for one read.
+    // On any machine, one read takes less than half of this time.
     let rest = Duration::from_secs(60);
     let config = Config { workers: 1, retry_ms: rest.as_millis() as u64, ..config() };
     let addresses = doors.each_ref().map(|door| door.address.clone());
@@ -124,7 +124,7 @@ async fn reads_return_to_a_server_that_was_unreachable() {
 /// Set in the process that may run out of file descriptors.
 const EXHAUSTED: &str = "SYNAPSEDB_TEST_EXHAUSTED";
 
-/// The limit is per process, so this runs in a new process.
+/// The file descriptor limit is per process, so this test runs in a new process.
 #[test]
 fn file_descriptor_exhaustion_is_not_attributed_to_a_server_and_sessions_continue() {
     let output = std::process::Command::new(std::env::current_exe().unwrap())

@@ -193,7 +193,7 @@ async fn listen_and_unlisten_take_effect_at_commit() {
             assert_eq!(one.next().await, format!("{channel} {at}"), "{said}");
         }
         assert_eq!(one.channels().await, listened, "{said}");
-        // Step by step, with others on the same two connections in between.
+        // One step at a time, while other clients use the same two connections between the steps.
         for _ in 0..3 {
             notifier.batch_execute("select 1").await.unwrap();
         }
@@ -278,7 +278,7 @@ async fn clients_that_may_have_missed_notifications_get_an_error() {
     busy.run("listen a").await;
     let bystander = listener(&running, Endpoint::Write).await;
     bystander.run("listen a; unlisten a").await;
-    // In a transaction block its channels are on its own connection.
+    // In a transaction block, a client listens on its own connection.
     let mut inside = listener(&running, Endpoint::Write).await;
     inside.run("listen a").await;
     inside.run("begin; select 1").await;
@@ -304,7 +304,7 @@ async fn clients_that_may_have_missed_notifications_get_an_error() {
     }
     bystander.run("select 1").await;
     inside.hears_nothing_but(&notifier, "a").await;
-    // A new listener replaces it.
+    // A new shared listener replaces the terminated one.
     let mut next = listener(&running, Endpoint::Write).await;
     next.run("listen a").await;
     next.hears_nothing_but(&notifier, "a").await;

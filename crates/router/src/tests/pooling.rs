@@ -90,7 +90,7 @@ async fn prepared_statements_outlive_transactions() {
     server::kill_softly(&server, backend_pid(&a).await).await;
     assert_eq!(a.query_one(&statement, &[&1]).await.unwrap().get::<_, i32>(0), 1);
     assert!(b.query_opt(&same, &[&2]).await.unwrap().is_none());
-    // A plan that no longer fits is an error until the statement is prepared again, as without a router.
+    // As without a router, an outdated plan causes an error until the statement is prepared again.
     let all = a.prepare("select * from t").await.unwrap();
     a.query(&all, &[]).await.unwrap();
     b.batch_execute("alter table t add j int").await.unwrap();

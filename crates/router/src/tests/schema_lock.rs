@@ -1,4 +1,4 @@
-//! The hidden call of `synapsedb.lock_schema()`, for which a function that waits for a table lock stands in.
+//! Tests the hidden call of `synapsedb.lock_schema()`, using a substitute function that waits for a table lock.
 
 use super::split::value;
 use super::*;

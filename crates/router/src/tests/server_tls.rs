@@ -152,7 +152,7 @@ async fn verify_full_checks_the_ca_host_name_and_validity_period() {
     let refused = refusal(with(ServerTls::VerifyFull, Some(&other)), &server, &address).await;
     assert!(refused.1.contains("could not verify the server certificate"), "{refused:?}");
     assert!(refused.1.contains(&format!("node 1: could not connect to {address}")), "{refused:?}");
-    // Without verification any certificate will do.
+    // Without verification, any certificate is accepted.
     let running = start(with(ServerTls::Require, Some(&other)), &[address], Some(1));
     assert!(is_encrypted(&running.connect(Endpoint::Read).await).await);
     running.end().await;
@@ -214,7 +214,7 @@ async fn a_closed_idle_tls_connection_is_detected() {
     for _ in 0..3 {
         assert!(is_encrypted(&client).await);
         server::kill_softly(&server, backend_pid(&client).await).await;
-        // A write is not repeated: if the end went unnoticed this would fail.
+        // A write is not retried, so this would fail if the closed connection went unnoticed.
         client.batch_execute("create table if not exists t (i int)").await.unwrap();
     }
     running.end().await;

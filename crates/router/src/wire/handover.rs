@@ -198,7 +198,8 @@ fn address(node: Uuid) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(format!("synapsedb-handover-{node}"))
 }
 
-/// Any local process can connect to such an address, and a ticket is equivalent to a password.
+/// Verifies that the peer process belongs to the same user, and sets the timeouts. Any local process can connect to an
+/// abstract address, and a ticket is equivalent to a password.
 fn trusted(other: UnixStream) -> Result<UnixStream> {
     let user = sockopt::socket_peercred(&other)?.uid;
     anyhow::ensure!(

@@ -17,7 +17,7 @@ const BACKLOG: i32 = 1024;
 /// Binds an endpoint with SO_REUSEPORT, so that each agent of a machine listens on the same address.
 ///
 /// # Errors
-/// The address cannot be bound; names the endpoint, the address and what to do.
+/// The address cannot be bound. The error names the endpoint, the address and the remedy.
 pub(crate) fn bind(address: SocketAddr, endpoint: Endpoint) -> Result<TcpListener> {
     listen(address).with_context(|| {
         let name = endpoint.name();

@@ -17,7 +17,7 @@ const DISCARD_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum Socket {
     Tcp(Tcp),
     Unix(Unix),
-    /// With a client or with a server.
+    /// A TLS connection to a client or a server.
     Tls(Box<TlsStream<Tcp>>),
 }
 
@@ -118,7 +118,7 @@ impl Socket {
         }
     }
 
-    /// Only TLS has anything to flush; what it cannot send now it [holds back](Self::holds_back).
+    /// Flushes the TLS buffer; other sockets have none. Data that cannot be sent now is [held back](Self::holds_back).
     fn flush_now(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self {
             Self::Tcp(_) | Self::Unix(_) => Ok(()),

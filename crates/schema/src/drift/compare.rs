@@ -24,7 +24,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time between the two rounds.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
-/// If more objects differ, the second round scans all objects instead of receiving their names.
+/// The maximum number of objects that the second round selects by name. If more differ, it scans all objects.
 const NAMED_OBJECTS_MAX: usize = 1_000;
 /// The number of objects that a warning names.
 const EXAMPLES_MAX: usize = 5;
@@ -62,7 +62,7 @@ impl Outcome {
 /// Why a node was not compared.
 pub(super) struct Skip {
     pub(super) reason: String,
-    /// Whether the reason can end without a restart of that node's agent, which would start a comparison.
+    /// Whether the cause can disappear without a restart of that node's agent. A restart starts a new comparison.
     pub(super) is_temporary: bool,
     /// Whether the reason can end within seconds, like a lock or the start of a suspended database.
     pub(super) is_brief: bool,
@@ -188,7 +188,8 @@ impl<'a> Comparison<'a> {
         (digests.len() > 1).then(|| digests.into_values().collect())
     }
 
-    /// Everything that one of the nodes has committed, or has applied of a member that is not compared.
+    /// The positions to reach before a scan: the last commit of each compared node and, for every other member, the
+    /// last of its transactions that any compared node has applied.
     fn position(&self, states: &BTreeMap<NodeId, NodeState>) -> VersionVector {
         let cluster = self.agent.cluster.raft.state();
         let last = |origin: NodeId| match states.get(&origin) {

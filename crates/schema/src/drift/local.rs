@@ -36,7 +36,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const LARGE_SCAN_OBJECTS: usize = 4_000;
 const LARGE_SCAN_PAUSE: Duration = Duration::from_secs(600);
 
-/// A longer value of a property is truncated.
+/// The length at which the value of a property is truncated.
 const VALUE_CHARS_MAX: i32 = 1_000;
 
 pub(super) fn serve(agent: &Arc<Agent>) {
@@ -77,7 +77,7 @@ async fn state(agent: &Agent) -> Result<NodeState> {
     }
     let last_ddl = || agent.replication.last_ddl().borrow().clone();
     let ddl_before = last_ddl();
-    // First, because a change that is published during this query must count as DDL afterwards.
+    // This check comes first, because a change that is published during its query must count as DDL afterwards.
     let version = check_idle(&*agent.replication.shared_sql().await?).await?;
     let position = agent.replication.position_of(agent.node, POSITION_TIMEOUT).await?;
     let (published, applied) = (position.published, position.applied);
@@ -161,7 +161,7 @@ async fn finish(agent: &Agent, report: Report) {
     agent.record(Report { is_partial: report.is_partial || discarded.is_err(), ..report });
 }
 
-/// A session of its own, because a scan loads every table into the backend's caches.
+/// Opens a dedicated session, because a scan loads every table into the backend's caches.
 async fn connect(agent: &Agent) -> Result<Client> {
     let config = agent.postgres.local().named("synapsedb schema comparison");
     Ok(client::connect(&settings::with(&config, &SESSION)).await?)

@@ -37,7 +37,7 @@ pub(super) async fn run(agent: &Agent) {
         wait_until_due(agent, valid_if_partial).await;
         let was_partial =
             agent.latest.borrow().as_ref().is_some_and(|(report, _)| report.is_partial);
-        // First, because a migration can resume during the pause after the last scan.
+        // This wait comes first, because a migration can resume during the pause after the last scan.
         let earliest = *agent.scanning.lock().await;
         sleep_until(earliest).await;
         let _ = timeout(QUIET_WAIT_MAX, wait_until_quiet(agent)).await;

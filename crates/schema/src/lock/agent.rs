@@ -47,9 +47,9 @@ pub(super) struct Request {
 /// The state that was last written to the server's gate.
 #[derive(Debug)]
 pub(super) struct StoredGate {
-    /// The server's clock minus the lease clock, rather too small.
+    /// The server's clock minus the lease clock. The estimate errs on the low side.
     pub(super) clock_offset_ms: Option<i64>,
-    /// Since when gossip has reported no majority.
+    /// The time since which gossip has reported no majority.
     pub(super) minority_since_ms: Option<u64>,
 }
 
@@ -60,7 +60,8 @@ pub(super) struct Agent {
     pub(super) replication: replication::Handle,
     pub(super) sessions: Sessions,
     pub(super) started_ms: u64,
-    /// Current while the gate is not open or a table is drained, and otherwise empty.
+    /// The local requests. The list is kept current while the gate is not open or a table is
+    /// drained, and is otherwise empty.
     pub(super) requests: watch::Sender<Vec<Request>>,
     pub(super) progress: watch::Sender<Progress>,
     /// The latest grant that this node has given away.
@@ -68,7 +69,7 @@ pub(super) struct Agent {
     pub(super) gate: watch::Sender<Gate>,
     /// Held while the gate is written, so that an earlier state never overwrites a later one.
     pub(super) stored_gate: tokio::sync::Mutex<StoredGate>,
-    /// Until when the server may regard its gate as open.
+    /// The time until which the server may regard its gate as open.
     pub(super) open_until_ms: Mutex<u64>,
     pub(super) promises: Mutex<Promises>,
     /// The blockers that keep this node from opening its gate.

@@ -1,4 +1,4 @@
-//! Holds up this node's writes to the tables that DDL on another node is about to change.
+//! Blocks this node's writes to the tables that DDL on another node is about to change.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,9 +27,9 @@ pub(super) const KEEP: &str = "ddl_lock.keep_barrier";
 /// Takes the ID of a barrier, and the position in the caller's stream after which it is lifted.
 pub(super) const LIFT: &str = "ddl_lock.lift_barrier";
 
-/// The first wait for a table's writers, behind which new writers queue. It doubles with every attempt.
+/// The first timeout for waiting on a table's writers, during which new writers queue. It doubles with every attempt.
 const LOCK_TIMEOUT_MIN_MS: i32 = 50;
-/// The longest such wait exceeds the default `deadlock_timeout`, after which autovacuum gives way.
+/// The upper limit of the lock timeout. It exceeds the default `deadlock_timeout`, after which autovacuum is canceled.
 const LOCK_TIMEOUT_MAX_MS: i32 = 1600;
 /// How long triggers stay after their barrier, so that the next statement of a migration does not wait for the cleanup.
 const CLEANUP_DELAY: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ pub(super) enum Raised {
     Waiting(BTreeSet<DdlBlocker>),
 }
 
-/// The server's part of a barrier, which lasts as long as the session has its name.
+/// The triggers that enforce a barrier in the server. They are in effect for as long as the session keeps its name.
 #[derive(Default)]
 struct Triggers {
     session: Option<Client>,
@@ -75,7 +75,8 @@ struct Barrier {
 pub(super) struct Barriers {
     agent: Arc<Agent>,
     all: Mutex<BTreeMap<(NodeId, u64), Barrier>>,
-    /// A request to lift a barrier can overtake a request to raise it that has timed out or was canceled.
+    /// The recently lifted barriers. A request to lift a barrier can overtake a request to raise it
+    /// that has timed out or was canceled.
     recent_lifts: Mutex<VecDeque<(NodeId, u64)>>,
     changed: Notify,
     lifted: Notify,
@@ -169,7 +170,8 @@ impl Barriers {
         }
     }
 
-    /// A barrier ends when its DDL has been applied. If its origin is lost, that is whatever has arrived from there.
+    /// Removes and returns the barriers whose DDL has been applied. If a barrier's origin is lost, the barrier ends
+    /// once everything received from that origin has been applied.
     fn remove_finished(&self, visible: &VersionVector) -> Vec<Barrier> {
         let mut all = self.all.lock();
         let is_finished = |(origin, _): &(NodeId, u64), barrier: &Barrier| {
@@ -218,7 +220,7 @@ impl Barriers {
 }
 
 impl Triggers {
-    /// Creates the missing triggers. Returns the backends that are in the way, if it has not finished.
+    /// Creates the missing triggers. If some could not be created yet, returns the blocking backends.
     async fn create(
         &mut self,
         agent: &Agent,

@@ -21,7 +21,7 @@ use super::agent::{ATTEMPT, Agent, PAUSE, Request, UNRESPONSIVE_AFTER};
 use super::barrier::{self, Raise, Raised, TableName};
 use super::sessions;
 
-/// Exceeds the longest attempt to raise a barrier.
+/// The timeout of a call that raises a barrier. It exceeds the duration of the longest attempt.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The position of each peer's last write, or `None` for a peer that is lost.
@@ -125,7 +125,8 @@ impl Drain<'_> {
         }
     }
 
-    /// `CREATE UNIQUE INDEX CONCURRENTLY` commits the transaction that made the request, and continues.
+    /// Waits for the end of a `CREATE UNIQUE INDEX CONCURRENTLY`, which commits the transaction
+    /// that made the request and then continues.
     async fn outlast_concurrent_build(&self, pid: u32) -> Result<()> {
         let client = self.agent.replication.shared_sql().await?;
         let (sql, mut start) = (include_str!("sql/statement_start.sql"), None::<String>);
@@ -136,7 +137,8 @@ impl Drain<'_> {
         Ok(())
     }
 
-    /// The backend reads the result from the name of the session, which must stay until it has.
+    /// Drains the tables of one request. The backend reads the result from the name of `session`, which must stay open
+    /// until the backend has done so.
     async fn drain(
         &self,
         request: &Request,
@@ -248,7 +250,8 @@ impl Drain<'_> {
         None
     }
 
-    /// Of a node that is lost, only what has arrived can be applied.
+    /// Waits until the peers' writes up to `positions` are applied. For a lost node, only the
+    /// writes that have already arrived can be applied.
     async fn apply(&self, pid: u32, positions: &[(NodeId, Option<Lsn>)]) {
         let agent = self.agent;
         let received = agent.replication.spooled();

@@ -12,7 +12,7 @@ use super::config::WithoutMajority;
 
 /// How often the gate is written although it has not changed, to show that the agent is running.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The same while the majority is in doubt, so that the gate follows it quickly.
+/// The heartbeat interval while the majority is in doubt, so that the gate reflects a change quickly.
 const MINORITY_HEARTBEAT: Duration = Duration::from_millis(250);
 /// The deadline of the next write, while the gate is not open.
 const NEXT_WRITE_WITHIN_MS: i64 = 2000;

@@ -12,11 +12,11 @@ const IDLE_NAME: &str = "synapsedb ddl";
 const IDLE_MAX: usize = 2;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The triggers of a barrier are neither replicated nor needed after a crash.
+/// The settings of these sessions. The triggers of a barrier are neither replicated nor needed after a crash.
 const SETTINGS: [(&str, &str); 2] =
     [("session_replication_role", "replica"), ("synchronous_commit", "off")];
 
-/// A small pool, because a login costs more than most DDL statements.
+/// A small pool of sessions, used because a login costs more than most DDL statements.
 pub(super) struct Sessions {
     postgres: postgres::Handle,
     idle: Mutex<Vec<(Client, Instant)>>,

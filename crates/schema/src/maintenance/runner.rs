@@ -95,7 +95,7 @@ async fn catch_up(member: &Member, after: VersionVector) {
     }
 }
 
-/// Runs a command, again if it does not get its locks.
+/// Runs a command, and retries it if it cannot acquire its locks.
 async fn repeat(
     server: &synapsedb_pg::Config,
     step: &Assignment,

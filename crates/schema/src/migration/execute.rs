@@ -276,7 +276,7 @@ impl Run<'_> {
             _ => None,
         };
         self.announce(part, build).await?;
-        // The interrupted attempt has dropped the index or detached the partition.
+        // After an interruption, these errors mean that the index was already dropped or the partition detached.
         let is_repeated = |error: &Error| {
             let found = (statement.tag, error.sqlstate());
             interrupted.is_some()
@@ -301,7 +301,7 @@ impl Run<'_> {
         );
         let rows = self.session.query(&sql).await.map_err(|error| self.judge(None, &error))?;
         let Some(row) = rows.first() else { return Ok(None) };
-        // IF NOT EXISTS would accept it.
+        // IF NOT EXISTS would accept an invalid index.
         if row.text(2) == Some("t") {
             let node = self.member.cluster.identity.node;
             return Err(Halt::Failed(format!(
@@ -421,7 +421,7 @@ fn judge(member: &Member, step: &Assignment, place: &str, error: &Error) -> Halt
     }
     retries.1 = retries.1.saturating_add(weight);
     if retries.1 <= RETRY_WEIGHT_MAX {
-        // This is logged, and the server's text can quote the file.
+        // The server's message is omitted, because this error is logged and the message can quote the file.
         let cause = error
             .sqlstate()
             .map_or("connection lost".to_owned(), |code| format!("SQLSTATE {code}"));

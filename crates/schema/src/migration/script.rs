@@ -109,7 +109,7 @@ impl Script {
         self.prefix_checksums.get(count).map(String::as_str)
     }
 
-    /// Whether the file leaves it open if this statement runs in a transaction block.
+    /// Whether the statement is outside the file's own transaction blocks, and may therefore run standalone.
     pub(super) fn can_stand_alone(&self, index: usize) -> bool {
         self.is_in_block.get(index) == Some(&false)
     }

@@ -35,7 +35,7 @@ pub(super) enum Leftover {
     InvalidIndex(String),
 }
 
-/// How far a node is with some files.
+/// A node's progress in applying some migration files.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
     /// Whether the files' transactions have arrived, and their indexes are built.

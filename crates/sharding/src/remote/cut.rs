@@ -15,9 +15,10 @@ pub(super) struct Cut {
 }
 
 impl Cut {
-    /// Pauses the apply workers of a node that holds its commits. Returns the earliest cut that it can still show.
+    /// Pauses the apply workers of a node that holds its commits. Returns the earliest cut that the
+    /// node can still reach.
     ///
-    /// Returns `None` if they are already paused: two readers could wait for each other's positions.
+    /// Returns `None` if the workers are already paused, because two readers could wait for each other's positions.
     pub(super) async fn begin(agent: &Agent) -> Result<Option<(Self, VersionVector)>> {
         let replication = &agent.replication;
         let Some(substitutions) = replication.branches().substitutions() else { return Ok(None) };

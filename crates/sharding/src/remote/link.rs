@@ -34,7 +34,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Also serves the links of other nodes.
+    /// Creates the pool, and starts serving the links of other nodes.
     pub(super) fn new(agent: &Arc<Agent>) -> Arc<Self> {
         let serving = agent.clone();
         agent.cluster.peers.serve_stream(SERVICE, move |stream| {
@@ -88,7 +88,7 @@ impl Link {
         self.next_rows().await.map(drop)
     }
 
-    /// Discards the rest of the previous command's rows first, and its error.
+    /// Sends a command, after discarding the remaining rows and any error of the previous command.
     pub(super) async fn send(&mut self, command: &Command) -> Result<(), Failure> {
         while self.is_busy {
             if let Err(failure) = self.next_rows().await
@@ -107,7 +107,7 @@ impl Link {
         timeout(rest, self.io.fill_buf()).await.is_ok() || !self.agent.is_running(self.node)
     }
 
-    /// `None` at the end of the command. Waits for as long as the node runs.
+    /// Returns the next rows, or `None` at the end of the command. Waits for as long as the node is running.
     pub(super) async fn next_rows(&mut self) -> Result<Option<Vec<String>>, Failure> {
         let response = {
             let mut read = std::pin::pin!(read_json(&mut self.io, u32::MAX));

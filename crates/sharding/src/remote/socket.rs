@@ -18,7 +18,8 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// A server in another container shares only its data directory with the agent. Backups omit `pg_stat_tmp`.
+    /// Binds the socket under `pg_stat_tmp`, which backups omit, because a server in another container shares only its
+    /// data directory with the agent. Uses an abstract socket unless the agent's user owns that directory.
     pub(super) fn bind(ticket: Uuid, data_dir: Option<&Path>) -> Result<Self> {
         let is_own = |dir: &&Path| {
             dir.metadata().is_ok_and(|dir| dir.uid() == rustix::process::geteuid().as_raw())
@@ -37,7 +38,8 @@ impl Socket {
         Ok(Self { listener, dir: Some(dir) })
     }
 
-    /// Accepts a connection of the server. Any process can reach an abstract socket, so there it must come from `pid`.
+    /// Accepts a connection from the server. On an abstract socket, which any process can reach,
+    /// the peer must be `pid`.
     pub(super) async fn accept(&self, pid: i32) -> Result<UnixStream> {
         loop {
             let (stream, peer) = self.accept_any().await?;
@@ -47,7 +49,7 @@ impl Socket {
         }
     }
 
-    /// Also returns the ID of the connecting process, unless only the server can reach the socket.
+    /// Accepts any connection. Also returns the peer's process ID, unless only the server can reach the socket.
     pub(super) async fn accept_any(&self) -> Result<(UnixStream, Option<i32>)> {
         let (stream, _) = self.listener.accept().await?;
         let pid = stream.peer_cred()?.pid().unwrap_or_default();

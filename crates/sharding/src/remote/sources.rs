@@ -44,7 +44,7 @@ pub(super) struct Sources {
     snapshots: Option<Result<Assignment, Failure>>,
     /// The nodes that run the last branch.
     running: Vec<NodeId>,
-    /// The reader that has started it. Its rows outlast a canceled statement.
+    /// The reader that started the last branch. The branch's rows outlast a canceled statement.
     reader: Option<String>,
 }
 
@@ -70,7 +70,7 @@ impl Sources {
         !self.holding.is_empty()
     }
 
-    /// A node's response proves that it has held its commits until now.
+    /// Releases the held commits. A node's response proves that the node has held its commits until now.
     pub(super) async fn release_commits(&mut self) {
         let holding = std::mem::take(&mut self.holding);
         if let Err(failure) = self.call_all(&holding, &Command::ReleaseCommits).await {
@@ -199,7 +199,7 @@ impl Sources {
         Ok(())
     }
 
-    /// Proceeds in the order of the nodes, because a waiting commit makes later readers wait too.
+    /// Holds the commits of the nodes. Proceeds in node order, because a waiting commit makes later readers wait too.
     async fn hold_commits(&mut self, nodes: BTreeSet<NodeId>) -> Result<(), Failure> {
         for node in nodes {
             self.link(node).await?.call(&Command::HoldCommits).await?;

@@ -97,7 +97,7 @@ impl Trials<'_> {
     }
 }
 
-/// Returns the results of `synapsedb.run_trial()` on the other nodes that run and are complete.
+/// Returns the results of `synapsedb.run_trial()` on the other nodes that are running and complete.
 async fn try_everywhere(pool: Arc<Pool>, request: String) -> Result<Value> {
     let trial = tokio::task::spawn_blocking(move || with_statements(&request)).await??;
     let (agent, state) = (&pool.agent, pool.agent.state());
@@ -115,7 +115,7 @@ async fn try_everywhere(pool: Arc<Pool>, request: String) -> Result<Value> {
         .collect())
 }
 
-/// The link is not reused, because the statements can leave state in its session.
+/// Runs a trial on one node. The link is not reused, because the statements can leave state in its session.
 async fn try_on(pool: &Pool, node: NodeId, trial: &str) -> Result<Value> {
     let (mut link, mut result) = (pool.take(node, &pool.agent.server.user).await?, String::new());
     link.send(&Command::Try(trial.to_owned())).await?;

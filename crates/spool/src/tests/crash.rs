@@ -8,7 +8,7 @@ use super::*;
 
 const KILLED_DIR: &str = "SYNAPSEDB_TEST_SPOOL_DIR";
 
-/// The process that the next test kills, rather than a test. It prints every completed transaction.
+/// Not a test, but the writer process that the next test kills. It prints every completed transaction.
 #[test]
 fn the_writer_that_is_killed() {
     let Ok(dir) = std::env::var(KILLED_DIR) else { return };

@@ -15,13 +15,13 @@ use super::target::Target;
 
 /// The largest number of rows in a statement.
 pub(super) const ROWS_MAX: usize = 1000;
-/// The same for updates and deletes that need a scan of the table per statement.
+/// The row limit for updates and deletes that need a scan of the table per statement.
 const SCANNED_ROWS_MAX: usize = 20_000;
 /// The largest number of new values in a statement without a scan. A vote reports progress only between statements.
 const VALUES_MAX: usize = 32_000;
 /// The size of the messages at which all batches are written.
 const BYTES_MAX: usize = 2 << 20;
-/// The same while a batch needs a scan.
+/// Replaces [`BYTES_MAX`] while a batch needs a scan.
 const SCANNED_BYTES_MAX: usize = 16 << 20;
 const BATCHES_MAX: usize = 256;
 
@@ -29,9 +29,9 @@ const BATCHES_MAX: usize = 256;
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Shape {
     Insert,
-    /// With the places that may have new values.
+    /// An update, with the places that may have new values.
     Update(Vec<usize>),
-    /// With the places whose old values the statement returns.
+    /// A delete, with the places whose old values the statement returns.
     Delete(Vec<usize>),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct PendingBatches {
     batches: Vec<Batch>,
     /// By table and hash of a key, the last batch that removes that key.
     removed: HashMap<(usize, u64), usize>,
-    /// The same for the last batch that writes it.
+    /// By table and hash of a key, the last batch that writes that key.
     written: HashMap<(usize, u64), usize>,
     /// The last batch that fires triggers, which no change may overtake.
     barrier: usize,
@@ -181,7 +181,7 @@ fn may_overtake(target: &Target, shape: &Shape) -> bool {
     }
 }
 
-/// Without a key, all values are hashed. Rows whose hashes collide are merely kept in order.
+/// The hash of a row's key, or of all its values if there is no key. A collision merely keeps the rows in order.
 fn key_hash(target: &Target, row: &[Value<'_>], old: &[Value<'_>]) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut add = |place: usize| {

@@ -156,8 +156,9 @@ async fn query_side(
 /// Verifies that no visible row conflicts with the rows at these locations. Returns whether uncommitted rows can be
 /// ruled out as well.
 ///
-/// A query cannot see uncommitted rows, but an index scan reads and counts their entries. If it has read only the
-/// entries of visible rows, there is no rival, and a later rival will find this transaction's entries.
+/// A query cannot see uncommitted rows, but an index scan reads and counts their entries. If the scan has read only the
+/// entries of visible rows, there is no conflicting transaction, and any later one will find this transaction's
+/// entries.
 async fn probe(
     session: &mut Session,
     target: &Target,

@@ -7,7 +7,7 @@ use tokio_postgres::error::DbError;
 /// Why a node cannot vote for a transaction.
 #[derive(Debug, thiserror::Error)]
 pub enum VoteError {
-    /// A concurrent transaction is in the way, so a retry can succeed. The sentence contains no row values.
+    /// A concurrent transaction conflicts, so a retry can succeed. The sentence contains no row values.
     #[error("{0}")]
     Conflict(String),
     /// The changes cannot be replayed on this node. The sentence contains no row values.

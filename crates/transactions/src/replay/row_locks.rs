@@ -1,4 +1,4 @@
-//! Locks rows for a statement that has run on another node, and verifies that its result stands.
+//! Locks rows for a statement that has run on another node, and verifies that the statement's result is still valid.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ impl RowLocker<'_> {
                 Predecessors::All => true,
             };
             versions.extend(matters.then_some((version, None)));
-            // A recent locker without writes is in no stream, and can hide an earlier one.
+            // A recent transaction that only locked rows appears in no stream, and can hide an earlier locker.
             let may_hide = text(&result, 4)? == "true" && !self.has_writes(&version);
             is_uncertain |=
                 row.predecessors == Predecessors::All && (may_hide || text(&result, 2)? == "true");

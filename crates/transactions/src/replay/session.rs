@@ -120,12 +120,12 @@ impl Session {
         self.execute(&statement, parameters).await
     }
 
-    /// The first half of [`Session::query_prepared`].
+    /// Prepares a statement, which is the first step of [`Session::query_prepared`].
     pub(super) async fn prepare(&mut self, sql: &str) -> Result<Statement> {
         Ok(self.prepared.get(&self.client, sql).await?)
     }
 
-    /// The second half. The server runs concurrent calls in the order in which they are first polled.
+    /// Executes a prepared statement. The server runs concurrent calls in the order in which they are first polled.
     pub(super) async fn execute(
         &self,
         statement: &Statement,

@@ -22,7 +22,7 @@ const BYTEWISE: &str = "collate pg_catalog.\"C\"";
 
 /// The largest number of rows in a prepared statement. Each number of rows needs a statement of its own.
 pub(super) const PREPARED_ROWS_MAX: usize = 8;
-/// The largest size of its values. The client keeps a buffer of that size.
+/// The maximum size of a prepared statement's values. The client keeps a buffer of that size.
 const PREPARED_BYTES_MAX: usize = 64 << 10;
 
 /// How the values of a statement reach the server.
@@ -77,9 +77,9 @@ impl StoredVersion {
 }
 
 impl<'a> Statement<'a> {
-    /// An update skips a change that gives an identity column another value, which only an insert can do. It is `None`
-    /// if the table has no other column. It does not assign the `unassigned` places,
-    /// and skips a change of their values.
+    /// Generates the statement for a batch. An update skips a change that gives an identity column another value, which
+    /// only an insert can do; the result is `None` if the table has no assignable column. An update does not assign the
+    /// `unassigned` places, and skips a change of their values.
     pub(super) fn new(
         target: &Target,
         shape: &Shape,

@@ -72,9 +72,9 @@ pub(super) struct Definition {
 pub(super) struct Column {
     pub(super) name: String,
     type_id: u32,
-    /// Without a type modifier, which the assignment applies.
+    /// The name of the type, without a type modifier. The assignment applies the modifier.
     pub(super) type_name: String,
-    /// The same as the target of a cast from text.
+    /// The name of the type for use as the target of a cast from text.
     pub(super) input_type: String,
     /// The equality operator of the primary key or of the replica identity.
     pub(super) equal: Option<Operator>,
@@ -193,7 +193,7 @@ pub(super) async fn signatures(session: &Session, tables: &[&str]) -> Result<Vec
 }
 
 impl Definition {
-    /// The caller must hold a lock on the table.
+    /// Reads the definition of a relation's table. The caller must hold a lock on the table.
     pub(super) async fn load(session: &Session, relation: &Relation) -> Result<Self> {
         let Relation { schema, name, .. } = relation;
         let sql = include_str!("sql/target.sql");
@@ -308,7 +308,8 @@ impl Target {
         }
     }
 
-    /// The types must be built in, because the name of another type can come to denote a domain.
+    /// The guard for prepared statements on the table, if they are possible. All column types must be built in, because
+    /// the name of any other type could later denote a domain.
     fn find_guard(&self) -> Option<String> {
         let is_built_in = |column: &Column| Type::from_oid(column.type_id).is_some();
         let signature = self.definition.plain_signature.as_deref()?;
@@ -316,7 +317,7 @@ impl Target {
             .then(|| as_owner::plain_table_guard(&self.table, signature))
     }
 
-    /// Where the changes contain whole rows, the primary key is used if they include it.
+    /// The places of the key. If the changes contain whole rows, the primary key is used provided that they include it.
     fn find_key(&self) -> Result<Option<Vec<usize>>> {
         let places = |is_key: &dyn Fn(usize, &Column) -> bool| -> Vec<usize> {
             let key = self.columns().filter(|(place, column)| is_key(*place, column));

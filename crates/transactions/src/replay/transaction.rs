@@ -23,7 +23,7 @@ use super::session::{Access, Session, TextRow, text};
 use super::statement::{PREPARED_ROWS_MAX, Statement, StoredVersion, Values};
 use super::target::{Definition, Target, signatures};
 
-/// The most batches that are sent in one round trip. `join_all` polls so few futures in their order.
+/// The maximum number of batches in one round trip. With this few futures, `join_all` polls them in order.
 const PIPELINED_BATCHES_MAX: usize = 24;
 
 /// Replays transactions one after the other. The caller begins and ends each of them in the session, and must run
@@ -54,7 +54,7 @@ pub struct WrittenRows {
     pub(super) replaced: Vec<(StoredVersion, Option<Digest>)>,
     /// The digests of the new rows.
     pub(super) created: Vec<Digest>,
-    /// The digests of their unique values, each with that of its row.
+    /// The digests of the new rows' unique values, each paired with the digest of its row.
     pub(super) claimed: Vec<(Digest, Digest)>,
 }
 

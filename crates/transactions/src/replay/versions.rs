@@ -123,7 +123,7 @@ impl VersionCheck {
         Ok(has_seen_all && !self.predates_history(recent))
     }
 
-    /// Only the origin and the vector are meaningful, because the transaction has not committed.
+    /// The transaction as a writer. Only the origin and the vector are meaningful, because it has not committed.
     fn writer(&self) -> Writer<'_> {
         let version = RowVersion { commit_time: Timestamp(0), origin: self.origin, lsn: Lsn::ZERO };
         Writer { version, vector: &self.seen }

@@ -41,7 +41,8 @@ impl<T> Default for Group<T> {
 }
 
 impl<T> Group<T> {
-    /// A group is complete with half of the commits in progress, so that the other half keeps the nodes busy.
+    /// Adds a member. A group is complete when it has half of the commits in progress, so that the
+    /// other half keeps the nodes busy.
     fn join(&mut self, member: T, concurrent: usize) -> Action<T> {
         self.members.push(member);
         if concurrent < CONCURRENT_MIN || 2 * self.members.len() >= concurrent {

@@ -11,7 +11,8 @@ use synapsedb_replica::this_node::clock::sql_time;
 /// The SQLSTATE of [`CommitSession::commit`] for a transaction that is not prepared.
 pub(super) const NOT_PREPARED: &str = "22012";
 
-/// The block ends the transaction of the query, which COMMIT PREPARED could not share.
+/// The session's prepared statements. The transaction block ends the query's transaction, because COMMIT PREPARED
+/// cannot share a transaction with it.
 const STATEMENTS: [(&str, &str); 3] = [
     ("begin", "begin"),
     ("set_time", include_str!("sql/set_commit_time.sql")),

@@ -204,7 +204,8 @@ impl Run<'_> {
         Ok((condition, participants))
     }
 
-    /// After a failover, the primary owns shards on which it cannot vote until it has passed them to their replicas.
+    /// Verifies that the owners store the shards on which they must vote. After a failover, the primary owns shards on
+    /// which it cannot vote until it has passed them to their replicas.
     async fn check_owners(&self, state: &ClusterState) -> Result<()> {
         let client = self.two_phase.recent.node.shared_sql().await?;
         for row in client.query_again("select synapsedb.placements()::text", &[]).await? {

@@ -27,9 +27,9 @@ const TIMEOUT_POLL: Duration = Duration::from_millis(100);
 pub(super) struct Finisher {
     /// One for each of the [`GLOBAL_ORIGINS`], opened when the preceding sessions are busy.
     sessions: [Mutex<Option<CommitSession>>; GLOBAL_ORIGINS.len()],
-    /// How many of them the server has room for; 0 before the first is opened.
+    /// The number of sessions that the server has room for; 0 before the first session is opened.
     usable: AtomicUsize,
-    /// Transactions after this ID began to write when all the origins existed.
+    /// Transactions after this ID started writing only after all the origins had been created.
     horizon: AtomicU32,
     turn: AtomicUsize,
 }

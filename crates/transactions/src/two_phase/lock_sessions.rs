@@ -154,7 +154,7 @@ pub(super) async fn call(two_phase: &Arc<TwoPhase>, id: String, call: LockCall) 
     }
 }
 
-/// Makes the request of this backend fail, and returns whether it is that of a running lock session.
+/// Fails the running request of the lock session with this backend. Returns false if there is no such request.
 pub(super) fn abort_wait(two_phase: &Arc<TwoPhase>, pid: u32, detail: String) -> bool {
     let is_victim = |entry: &&Arc<Entry>| entry.pid.load(Ordering::Relaxed) == pid;
     let entry = two_phase.locks.0.lock().values().find(is_victim).cloned();
@@ -174,7 +174,7 @@ pub(super) fn release_expired(two_phase: &Arc<TwoPhase>) {
     }
 }
 
-/// After an error, the session is gone.
+/// Runs a lock request in the entry's session. After an outer error, the session is closed.
 async fn run(
     two_phase: &TwoPhase,
     entry: &Entry,

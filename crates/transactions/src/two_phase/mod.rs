@@ -56,7 +56,7 @@ pub struct TwoPhase {
     recovery: recovery::Recovery,
     commit_seconds: Histogram,
     vote_requests: Counter,
-    /// Routers call from their own threads.
+    /// The runtime on which tasks are spawned, because routers call from their own threads.
     runtime: runtime::Handle,
     stopped: Shutdown,
 }

@@ -34,7 +34,7 @@ type Positions = (VersionVector, Option<u32>);
 /// Reads the positions for a transaction of this node. The query starts after the call.
 pub(super) async fn read(two_phase: &Arc<TwoPhase>, gid: &Gid) -> Result<Positions> {
     let (sender, result) = oneshot::channel();
-    // A third of the commits complete a group, because others are waiting for their proposals.
+    // A group is complete with a third of the pending commits, because others are waiting for their proposals.
     let concurrent = two_phase.attempts.pending() * 2 / 3;
     let delay = Duration::from_micros(two_phase.rotation.lock().usual_us() / 2).min(DELAY_MAX);
     let (reader, owner) = ((gid.to_string(), sender), two_phase.clone());

@@ -119,7 +119,8 @@ impl Shared {
         Err(LockError::Unavailable(reason))
     }
 
-    /// A failed call loses nothing by itself: the next one finds out whether the session has expired.
+    /// Renews the session on a node until it is lost. A failed call alone is harmless: the next
+    /// call determines whether the session has expired.
     async fn renew(self: Arc<Self>, node: NodeId) {
         loop {
             sleep(RENEWAL_INTERVAL).await;

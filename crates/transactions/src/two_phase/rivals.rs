@@ -1,5 +1,5 @@
-//! Finds the prepared rivals that votes and apply workers are waiting for. An older transaction aborts a younger one,
-//! and a committed transaction aborts any rival.
+//! Finds the conflicting prepared transactions that votes and apply workers are waiting for. An older transaction
+//! aborts a younger one, and a committed transaction aborts any transaction that conflicts with it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use super::protocol::POLL;
 
 /// The interval between checks. A backend is checked once it has been running for a whole interval.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// The interval when every backend has been running for longer than [`POLL`], and when no rival has been found for
+/// The interval when every backend has been running for longer than [`POLL`], and when no conflict has been found for
 /// [`CONTENTION_PERIOD`]. On a busy server most votes outlast [`INTERVAL`], and a check locks the whole lock table.
 const SLOW_INTERVAL: Duration = Duration::from_millis(25);
 const CONTENTION_PERIOD: Duration = Duration::from_secs(10);

@@ -16,7 +16,7 @@ use crate::replay::VoteSession;
 const SESSIONS_MAX: usize = 24;
 /// How long an unused session stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same in an additional database, since many of those share the connections of the server.
+/// The idle timeout in an additional database. It is shorter because many databases share the server's connections.
 const ADDITIONAL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for the exit of a terminated backend.
 const EXIT_POLL: Duration = Duration::from_millis(2);
@@ -25,7 +25,7 @@ const EXIT_POLL: Duration = Duration::from_millis(2);
 pub(super) struct VoteSessions {
     idle: Mutex<Vec<(Instant, VoteSession)>>,
     permits: Semaphore,
-    /// Held while a session is opened. A new session costs many votes, and another may become idle meanwhile.
+    /// Held while a session is opened. Opening costs as much as many votes, and a session may become idle meanwhile.
     opening: Semaphore,
 }
 
@@ -45,7 +45,8 @@ impl VoteSessions {
         Ok(PooledSession { pool: self, session: self.open(recent).await?, _permit: Some(permit) })
     }
 
-    /// A session that does not count against the limit, because a vote must not wait for an open transaction's.
+    /// Returns a session that does not count against the limit, because a vote must not wait for a
+    /// session that an open transaction holds.
     pub(super) async fn open(&self, recent: &Arc<RecentWrites>) -> Result<VoteSession> {
         if let Some(session) = self.take_idle() {
             return Ok(session);

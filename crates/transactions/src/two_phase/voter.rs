@@ -23,7 +23,7 @@ use crate::replay::VoteError;
 /// How long a canceled vote may still run without progress. Interrupting it costs its session with all its plans, and a
 /// vote that is merely late saves the apply worker its work.
 const CANCEL_GRACE: Duration = Duration::from_millis(20);
-/// How many such periods a vote gets that makes progress.
+/// The maximum number of grace periods for a canceled vote that keeps making progress.
 const CANCEL_PERIODS_MAX: usize = 10;
 
 /// Responds to vote requests.
@@ -209,7 +209,7 @@ impl Vote<'_> {
         }
     }
 
-    /// Waits until this node can judge the transaction: it shows everything that the writer can have seen.
+    /// Waits until this node can validate the transaction: everything that the writer can have seen is visible here.
     async fn catch_up(&self) -> Result<()> {
         let (recent, VoteRequest { gid, seen, .. }) = (&self.two_phase.recent, self.request);
         self.two_phase.recovery.await_ready(recent).await?;

@@ -1,7 +1,7 @@
 //! Schedules background verification within its share of the time.
 //!
-//! The primary passes over all tables again and again. Some tables are urgent: those that DDL has created, rewritten or
-//! extended, and those that have received rows written for an earlier definition. They have a budget of their own.
+//! The primary repeatedly passes over all tables. Some tables are urgent: those that DDL has created, rewritten or
+//! extended, and those that have received rows written for an earlier definition. They have a separate time budget.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

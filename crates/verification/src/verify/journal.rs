@@ -80,7 +80,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Without a readable file, verification starts from the beginning.
+    /// Opens the journal. If the file cannot be read, verification starts from the beginning.
     pub(super) fn open(recent: &RecentWrites) -> Self {
         let path = recent.spools.folder().join(FILE);
         let contents = read(&path);

@@ -90,7 +90,7 @@ impl Metrics {
 pub(crate) struct Job {
     id: Uuid,
     body: Mutex<JobBody>,
-    /// The agent has started it, so it must not keep an operator from starting another.
+    /// The agent started the comparison, which therefore must not prevent an operator from starting another.
     is_automatic: bool,
     cancelled: CancellationToken,
     findings: Mutex<resolved::Findings>,
@@ -132,7 +132,7 @@ pub struct Comparisons {
     /// Notified when a table with a gap has been found equal on all nodes, or a change has been retried.
     pub(crate) repair_due: Notify,
     differences: differences::Differences,
-    /// The newest last.
+    /// The requested comparisons, oldest first.
     jobs: Mutex<VecDeque<Arc<Job>>>,
     asked: Notify,
     /// The local session of the requested comparison, and that of each node's automatic comparison.

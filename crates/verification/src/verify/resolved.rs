@@ -1,4 +1,4 @@
-//! Tracks which of the differences that a verification found have lost their cause.
+//! Tracks which of the differences that a verification found no longer have a cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 

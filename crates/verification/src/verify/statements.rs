@@ -101,7 +101,7 @@ impl Statements {
         self.by_keys(template, keys).rows(&["text", "text", "text[]", "text"])
     }
 
-    /// The transaction must run [`as_owner::FINISH`] before it commits.
+    /// The statement that deletes a compared row. The transaction must run [`as_owner::FINISH`] before it commits.
     pub(super) fn delete(&self, key: &Key, seen: &RowState) -> String {
         let key = as_owner::array(key.iter().map(Some));
         let parameters = [&key, &seen.content, &seen.version].map(|text| Some(text.as_str()));
@@ -113,7 +113,7 @@ impl Statements {
         self.bind(template, &Range::default(), &parameters).deferred().rows(&["text", "text"])
     }
 
-    /// The transaction must run [`as_owner::FINISH`] before it commits.
+    /// The statement that inserts a row. The transaction must run [`as_owner::FINISH`] before it commits.
     pub(super) fn insert(&self, values: &[Option<String>]) -> String {
         let parameters: Vec<_> = values.iter().map(Option::as_deref).collect();
         let template = include_str!("sql/repair_insert.sql");

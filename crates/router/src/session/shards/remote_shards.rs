@@ -1,5 +1,5 @@
-//! Examines the statements in a database with partially stored tables. One that needs shards of other nodes is
-//! rewritten to read them, is preceded by a statement that borrows the rows it may change, or is refused.
+//! Examines the statements in a database with partially stored tables. A statement that needs the shards of other nodes
+//! is rewritten to read them, is preceded by a statement that borrows the rows it may change, or is refused.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -31,7 +31,7 @@ use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
 const WITHOUT_SNAPSHOT: &str = "abort begin checkpoint commit end fetch listen lock move notify release reset \
     rollback savepoint set show start unlisten";
 
-/// The usual statements need no lexer.
+/// Recognizes a leading SELECT, INSERT, UPDATE or DELETE without running the lexer.
 fn usual_verb(statement: &[u8]) -> Option<&'static str> {
     let word = statement.get(..7)?.strip_suffix(b" ")?;
     ["select", "insert", "update", "delete"]
@@ -167,7 +167,7 @@ impl Forwarder<'_, '_> {
         {
             return catalog.partial.clone();
         }
-        // For other routes, `placement` has already looked.
+        // For other routes, `placement` has already looked up the catalog.
         let is_unplaced = self.context.route().guarded || self.context.is_replication();
         is_unplaced.then(|| self.latest_catalog()?.partial.clone())?
     }
@@ -320,7 +320,7 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Analyzes the last of these statements, which are the first of the query string `text`.
+    /// Analyzes the last statement in `texts`, which holds the leading statements of the query string `text`.
     fn analyze(
         &mut self,
         schema: &Arc<Schema>,
@@ -347,7 +347,7 @@ impl Forwarder<'_, '_> {
         }
         let is_private = self.shards.has_temporary || self.shards.transaction.remote.has_new_object;
         let mut analysis = outline.clone();
-        // A plan makes it wait for the earlier statements of a pipeline before it pauses any commits.
+        // Requiring a plan makes the statement wait for the earlier statements of a pipeline before it pauses commits.
         let marking = &self.commit.marking;
         let follows_statements = lacks_shards
             && marking.has_executed()
@@ -386,7 +386,8 @@ impl Forwarder<'_, '_> {
                     || !schema_lock::sets_characteristics(text))
     }
 
-    /// A statement of the client's driver can have a cached plan, which the guard does not see.
+    /// Refuses an SQL EXECUTE of a statement that the client's driver has prepared, if that statement may use partially
+    /// stored tables. It can have a cached plan, which the guard does not see.
     fn check_execute(&self, schema: &Arc<Schema>, analysis: &Analysis) -> Result<(), Refusal> {
         if let Some(known) =
             analysis.executed.as_ref().and_then(|name| self.statements.named.get(name.as_bytes()))

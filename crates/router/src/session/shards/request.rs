@@ -17,7 +17,7 @@ use crate::session::statements::{self, SessionStatements};
 use crate::wire::messages::{second_text, split_text};
 use crate::wire::request::{Extent, extent, messages_of};
 
-/// A longer request is not examined.
+/// The size limit of a request that is examined.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// A complete request that executes every statement that it mentions, and leaves no named portal.
@@ -102,7 +102,7 @@ impl Executions<'_> {
             LocalAccess { begins: is_begin(&self.0.first()?.0.text), ..LocalAccess::default() };
         for (statement, parameters) in &self.0[usize::from(access.begins)..] {
             let Confined { target, writes } = statement.confined()?;
-            // Other names depend on the client's encoding.
+            // Non-ASCII names depend on the client's encoding.
             let key = catalog
                 .keys
                 .get(&target.table)

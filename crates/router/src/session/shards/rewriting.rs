@@ -11,7 +11,7 @@ use super::remote::{Stop, Wait};
 use crate::session::upstream::Forwarder;
 use crate::wire::messages::HEADER_BYTES;
 
-/// The attempt from which outdated borrowed rows cause a refusal. Locks in advance do not stop new rows.
+/// From this attempt on, outdated borrowed rows cause a refusal. Locks taken in advance do not prevent new rows.
 const ATTEMPTS_MAX: u32 = 10;
 
 /// A statement that needs a permit.
@@ -21,9 +21,9 @@ pub(super) struct Statement {
     /// The analysis with the router's catalog.
     pub(super) outline: Rc<Analysis>,
     pub(super) analysis: Rc<Analysis>,
-    /// Only the missing shards.
+    /// The needed shards that this node does not store.
     pub(super) needs: Needs,
-    /// The stored shards too.
+    /// All needed shards, including those that this node stores.
     pub(super) shards: ShardSet,
 }
 
@@ -38,8 +38,8 @@ fn with_setting(name: &str, value: &str, expressions: &str) -> String {
 }
 
 impl Forwarder<'_, '_> {
-    /// `execution` is that of the first statement. Returns the statement that borrows rows, and the numbers of its
-    /// parameters.
+    /// Rewrites the first statement, which `execution` describes. Returns the statement that borrows rows, and the
+    /// numbers of its parameters.
     pub(super) fn rewrite(
         &mut self,
         all: &[&[u8]],

@@ -59,7 +59,8 @@ pub(super) enum Kind {
     Setup {
         is_serializable: bool,
         key: Option<Vec<u8>>,
-        /// Whether the transaction is certain to keep its first snapshot, if the statement affects that.
+        /// Whether the transaction is certain to keep its first snapshot; `None` if the statement
+        /// leaves this unchanged.
         keeps_snapshot: Option<bool>,
         is_savepoint: bool,
         is_reset: bool,
@@ -97,7 +98,7 @@ impl Statement {
         Self { text: text.into(), ..Self::default() }
     }
 
-    /// Every call must pass the same catalog.
+    /// The statement's role in its transaction. The result is cached, so every call must pass the same catalog.
     pub(super) fn kind(&self, catalog: &Catalog) -> &Kind {
         self.kind.get_or_init(|| Kind::of(catalog, &self.text))
     }

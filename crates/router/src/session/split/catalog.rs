@@ -21,7 +21,7 @@ use crate::servers::isolation::Claim;
 use crate::servers::pool::CheckoutError;
 use crate::session::worker::Worker;
 
-/// Longer query strings are classified on every use, in bytes.
+/// The size limit of a query string whose classification is cached. Longer ones are classified on every use.
 const TEXT_BYTES_MAX: usize = 4 * 1024;
 /// The maximum number of tracked queries that turned out to write.
 const WROTE_MAX: usize = 4_096;
@@ -71,7 +71,7 @@ impl Default for Catalog {
 
 /// A database's functions as of one point in time, and the classifications based on them.
 pub(crate) struct CatalogSnapshot {
-    /// Changes with every load.
+    /// Identifies the snapshot; changes with every load.
     pub(crate) stamp: u64,
     source: Snapshot,
     /// Clients choose the keys, so the hasher must resist collisions.

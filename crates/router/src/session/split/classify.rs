@@ -81,7 +81,7 @@ pub(crate) struct Classification {
     verdict: Verdict,
     /// The statement's leading hint, or the error in that hint.
     hint: Option<Result<Hint, SettingError>>,
-    /// Why a hint cannot send it to a reader.
+    /// The reason why a hint cannot route the statement to a reader.
     stays: Option<&'static str>,
     /// The statement concerns the router's own settings.
     is_own: bool,
@@ -197,13 +197,13 @@ impl fmt::Display for RouteReason {
 /// Where a request goes.
 #[derive(Clone, Debug)]
 pub(crate) struct Decision {
-    /// To the primary.
+    /// The request is routed to the primary.
     pub(crate) writes: bool,
-    /// The client has not declared it read-only. If it attempts a write, it is run again on the primary.
+    /// The client has not declared the request read-only. If the request attempts a write, it is rerun on the primary.
     pub(crate) is_guess: bool,
-    /// The node that it names.
+    /// The node that the request's hint names.
     pub(crate) only: Option<NodeId>,
-    /// `None` for one that is about the router's own settings.
+    /// The reason for the route; `None` for a request that concerns the router's own settings.
     pub(crate) why: Option<RouteReason>,
 }
 

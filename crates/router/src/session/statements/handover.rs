@@ -1,4 +1,4 @@
-//! Passes what PostgreSQL has fixed about a client's prepared statements on to the next agent.
+//! Passes the properties that PostgreSQL fixed when it prepared a client's statements to the next agent.
 
 use std::rc::Rc;
 

@@ -1,4 +1,4 @@
-//! Places DISCARD PLANS once the settings differ from those under which another client has cached plans.
+//! Inserts DISCARD PLANS once the settings differ from those under which another client has cached plans.
 //!
 //! The command takes a snapshot, so it cannot simply accompany every SET.
 
@@ -62,14 +62,15 @@ impl Forwarder<'_, '_> {
         true
     }
 
-    /// Whether DISCARD PLANS must be put inside such a Query, because nothing may precede its first statements.
+    /// Whether DISCARD PLANS must go inside a Query that is too long to be examined, because nothing may precede the
+    /// Query's first statements.
     pub(crate) fn discards_inside_unexamined(&self, head: &[u8]) -> bool {
         self.server.usage.has_inherited_plans
             && !self.client.inbox.is_batch_open()
             && (self.server.status == b'E' || self.server.status == b'T' && precedes_snapshot(head))
     }
 
-    /// Puts it into the received part of the current Query, which must be forwarded next.
+    /// Inserts DISCARD PLANS into the received part of the current Query, which must be forwarded next.
     pub(crate) fn discard_inside_unexamined(&mut self, head: &[u8], length: usize) {
         let last = || {
             let last = commits::full_texts(head).skip(1).last().filter(|it| !precedes_snapshot(it));
@@ -88,7 +89,7 @@ impl Forwarder<'_, '_> {
         out.extend([&head[..at], DISCARD_PLANS.as_bytes(), b";"].concat());
     }
 
-    /// Puts DISCARD PLANS inside a query string whose first statements nothing may precede.
+    /// Inserts DISCARD PLANS inside a query string if nothing may precede its first statements.
     pub(crate) fn with_inline_discard(&mut self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         let at = self.first_use_of_inherited_plans(text, traits).filter(|at| *at > 0)?;
         let (setup, rest) = text.split_at(at);

@@ -77,7 +77,7 @@ impl ClientStatements {
         self.taken.push_back((name.into(), stands_for));
     }
 
-    /// That error has arrived, or an earlier message has failed.
+    /// Records that the error for a duplicate name has arrived, or that an earlier message has failed.
     pub(crate) fn refused(&mut self) {
         self.taken.pop_front();
     }

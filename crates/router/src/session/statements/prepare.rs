@@ -44,7 +44,8 @@ impl Forwarder<'_, '_> {
             self.server.expected.parse(statement.id);
             self.request_signature(&statement);
         } else {
-            // The server has the statement. In a failed transaction it rejects all but those that end that state.
+            // The server has the statement. In a failed transaction, it accepts only statements
+            // that end the failed state.
             let text = statements::text(rest).trim_ascii_start();
             let first = text.get(..ROLLBACK.len()).unwrap_or_default();
             let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
@@ -93,7 +94,7 @@ impl Forwarder<'_, '_> {
         let own = self.statements.unnamed.number();
         // A pinned session can have a statement whose text was too long to be kept.
         if self.statements.unnamed.body().is_empty() && !self.context.keeps_server() {
-            // The client has none, and must not execute that of another client.
+            // The client has no unnamed statement, and must not execute another client's.
             put_message(self.splice.output_at(self.at), b'C', &[b"S\0"]);
             self.server.expected.answer();
             self.server.unnamed = None;

@@ -62,7 +62,7 @@ pub(crate) struct StatementInfo {
 #[derive(Debug, Default)]
 pub(crate) struct ParseContext {
     pub(crate) settings: Settings,
-    /// By the bodies of the clients' Parse messages.
+    /// The statements, keyed by the body of the client's Parse message.
     known: RefCell<HashMap<Rc<[u8]>, Weak<Statement>>>,
     sweep_at: Cell<usize>,
 }
@@ -119,7 +119,7 @@ impl Statements {
         meaning
     }
 
-    /// The statement of a Parse body (without the name); `facts` are those of its text, if it is new.
+    /// Finds or creates the statement for a Parse body (without the name). `facts` is called only for a new statement.
     pub(crate) fn intern(
         &self,
         meaning: &Rc<ParseContext>,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::messages::split_text;
 
-/// Higher OIDs can differ between nodes.
+/// The highest OID of a built-in type. Higher OIDs can differ between nodes.
 const BUILT_IN_OID_MAX: u32 = 9999;
 /// The number of servers whose OIDs a signature retains.
 const SERVERS_MAX: usize = 16;

@@ -38,7 +38,7 @@ impl UnnamedStatement {
         self.traits
     }
 
-    /// Marks it as a statement on one of the router's settings, which servers may receive a substitute for.
+    /// Marks the statement as one that concerns a setting of the router. Servers may receive a substitute for it.
     pub(crate) fn is_own(&mut self, own: Option<OwnStatement>, sent: Option<&[u8]>) {
         self.own = own;
         if let Some(sent) = sent {
@@ -63,7 +63,7 @@ impl UnnamedStatement {
         &self.body
     }
 
-    /// The same, without borrowing the session.
+    /// Like [`body`](Self::body), without borrowing the session.
     pub(crate) fn shared_body(&self) -> Rc<[u8]> {
         Rc::clone(&self.body)
     }

@@ -4,9 +4,9 @@ use synapsedb_core::state::Level;
 
 use super::Forwarder;
 
-/// How `pg_dump` reads one sequence, whose name follows.
+/// The start of the query with which `pg_dump` reads one sequence. The sequence's name follows.
 const ONE: &[u8] = b"SELECT last_value, is_called FROM ";
-/// The end of the query with which it reads all sequences of PostgreSQL 18.
+/// The end of the query with which `pg_dump` reads all sequences on PostgreSQL 18.
 const ALL: &[u8] =
     b"last_value, is_called FROM pg_catalog.pg_sequence, pg_get_sequence_data(seqrelid) ORDER BY seqrelid;";
 
@@ -17,7 +17,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         let (cluster, node) = (self.context.cluster(), self.server.node());
-        // An earlier release has not installed the function.
+        // A node that runs an earlier release lacks the function.
         let is_older =
             cluster.peers.as_ref()?.level_of(node).is_some_and(|level| level < Level::TERMS);
         rewrite(text).filter(|_| !is_older && self.context.database_id().is_some())

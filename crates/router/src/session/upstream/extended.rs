@@ -82,8 +82,8 @@ impl Forwarder<'_, '_> {
         Ok(Step::Next)
     }
 
-    /// A statement whose text is too long to be kept: it exists on this server connection only, which the client
-    /// keeps from now on.
+    /// Forwards the Parse of a statement whose text is too long to be kept. The statement exists only on this server
+    /// connection, so the client keeps the connection from now on.
     fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
         if self.client.pacing.is_on_reader() {
             // Such a statement would keep the session on a reader.
@@ -293,7 +293,7 @@ impl Forwarder<'_, '_> {
             return Ok(self.pass(length));
         };
         if closes {
-            // The server keeps the statement for other clients. Without any, preparing the text again gives a new plan.
+            // The server keeps the statement for other clients. If there are none, the next Parse gets a new plan.
             let held_by_name_and_here = Rc::strong_count(&statement) == 2;
             statement.stale.set(statement.stale.get() || held_by_name_and_here);
             self.statements.named.change(name, None, self.server.expected.request());

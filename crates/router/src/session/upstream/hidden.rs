@@ -38,7 +38,7 @@ impl Forwarder<'_, '_> {
         self.run_once_with(sql.as_bytes(), &[0; 2], &[0; 6]);
     }
 
-    /// Like [`run_once`](Self::run_once), with the ends of the Parse and Bind messages that hold the parameters.
+    /// Like [`run_once`](Self::run_once), with parameters: `types` ends the Parse message, and `values` ends the Bind.
     pub(crate) fn run_once_with(&mut self, sql: &[u8], types: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"S", NAME, b"\0"]);
@@ -61,7 +61,7 @@ impl Forwarder<'_, '_> {
         self.run_with(statement, &[0; 6]);
     }
 
-    /// Like [`run`](Self::run), with the end of the Bind message.
+    /// Like [`run`](Self::run), with parameters: `values` ends the Bind message.
     pub(crate) fn run_with(&mut self, statement: &[u8], values: &[u8]) {
         let out = self.splice.output_at(self.at);
         put_message(out, b'C', &[b"P", NAME, b"\0"]);
@@ -79,7 +79,7 @@ impl Forwarder<'_, '_> {
         self.statements.query_sent(self.client, self.commit, self.server);
     }
 
-    /// Binds `sql` in place of a client's statement: `values` bytes of its Bind's body are the names.
+    /// Binds `sql` in place of a client's statement. The names occupy the first `values` bytes of the Bind's body.
     pub(super) fn bind_own(&mut self, portal: &[u8], sql: &str, length: usize, values: usize) {
         self.bind_other(portal, &[sql.as_bytes(), b"\0\0\0"].concat(), length, values);
     }

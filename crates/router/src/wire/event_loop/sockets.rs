@@ -217,7 +217,7 @@ where
         }
     }
 
-    /// The kernel immediately reports readiness that already holds.
+    /// Starts or stops polling for writability. If the socket is already ready, the kernel reports that immediately.
     fn watch_for_room(&mut self, for_room: bool) -> io::Result<()> {
         let both = Interest::READABLE | Interest::WRITABLE;
         let interest = if for_room { both } else { Interest::READABLE };

@@ -1,4 +1,4 @@
-//! Takes the server's list of rows, and has the lock sessions lock them.
+//! Fetches the server's list of rows to lock, and locks these rows through the lock sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -87,7 +87,7 @@ impl RowLocks {
         Ok(self.transaction.failure.is_none().then_some(notices))
     }
 
-    /// Takes the locks of the failed attempt that this transaction repeats, as far as they can be had. Returns the
+    /// Takes the locks of the failed attempt that this transaction repeats, as far as they are available. Returns the
     /// statement that raises an error if the transaction must not continue.
     pub(crate) async fn lock_in_advance(
         &mut self,
@@ -322,7 +322,7 @@ impl RowLocks {
             let (known, batches) = sessions.savepoints.entry(node).or_default();
             let is_new = batch > 0
                 && std::mem::replace(known, transaction.savepoints) != transaction.savepoints;
-            // Further ones only let the waiters continue as soon as the transaction rolls back.
+            // Additional savepoints serve only to release the waiters as soon as the transaction rolls back.
             let limit =
                 if is_new { SAVEPOINTS_MAX } else { usize::from(*known > 0) * SAVEPOINTS_MAX / 4 };
             let has_savepoint = batches.len() < limit && batches.last() != Some(&batch);
@@ -374,7 +374,7 @@ async fn take(
     let mut rows = Vec::new();
     for (tag, body) in messages_of(&responses.notices) {
         match error_field(body, b'c').filter(|_| error_field(body, b'C') == Some(NEEDS_VOTES)) {
-            // A user's code can have sent the earlier ones.
+            // User code may have sent the earlier notices.
             Some("start") => rows.clear(),
             Some("row") => rows.push(error_field(body, b'M').unwrap_or_default()),
             Some(_) => {}

@@ -8,7 +8,7 @@ use synapsedb_core::ids::NodeId;
 
 use super::span::WaitPolicy;
 
-/// The most rows that are remembered. A forgotten row is locked again, and is not locked in advance by a retry.
+/// The maximum number of tracked rows. An untracked row is locked again, and is not locked in advance by a retry.
 pub(super) const ROWS_MAX: usize = 100_000;
 /// The weakest lock mode.
 const FOR_KEY_SHARE: u8 = 1;
@@ -29,7 +29,7 @@ pub(super) struct Request {
     pub(super) mode: u8,
     pub(super) cause: Cause,
     pub(super) locks_copies: bool,
-    /// No locking clause concerns its table, so `NOWAIT` and `SKIP LOCKED` do not apply.
+    /// No locking clause names the row's table, so `NOWAIT` and `SKIP LOCKED` do not apply.
     pub(super) always_waits: bool,
 }
 
@@ -82,7 +82,7 @@ pub(super) type Plan = BTreeMap<Row, RowLock>;
 #[derive(Default)]
 pub(super) struct Ledger {
     rows: BTreeMap<Row, Record>,
-    /// The votes for the rows that it has not written, one bit each.
+    /// The votes needed for the rows that the transaction has not written, one bit per vote.
     pub(super) votes: u128,
     /// The transaction has explicitly locked a row on all writers.
     pub(super) locks_copies: bool,
@@ -146,7 +146,7 @@ impl Ledger {
         self.rows.iter_mut().map(lock).collect()
     }
 
-    /// Whether one of the requests concerns a recorded row, or a recorded table if none is for a row.
+    /// Whether any request is for a recorded row. If all requests are for tables, whether any of these is recorded.
     pub(super) fn has_any(&self, requests: &[Request]) -> bool {
         let has_rows = requests.iter().any(|it| it.cause != Cause::Table);
         let relevant = requests.iter().filter(|it| !has_rows || it.cause != Cause::Table);

@@ -53,39 +53,39 @@ struct Transaction {
     has_failed: bool,
     /// The transaction failed before it knew all its rows.
     is_incomplete: bool,
-    /// The rows that its statements can change. They are collected only after an incomplete attempt.
+    /// The rows that the transaction's statements can change. They are collected only after an incomplete attempt.
     ranges: Option<BTreeSet<RowRange>>,
     first_round: Option<Round>,
     last_round: Option<Round>,
     sessions: Option<Sessions>,
-    /// How many of its `commands` have run before it needed locks on other nodes.
+    /// The number of `commands` that ran before the transaction needed locks on other nodes.
     first_use: Option<usize>,
-    /// The next request is that at which a failed attempt has needed them.
+    /// The next request is the one at which a failed attempt first needed locks on other nodes.
     is_retry: bool,
-    /// One of its statements depends on the lock sessions.
+    /// A statement of the transaction depends on the lock sessions.
     uses_sessions: bool,
     ledger: Ledger,
     /// The number of confirmations.
     batch: u32,
     /// Rises with each savepoint, and with each rollback to one.
     savepoints: u32,
-    /// The lock sessions cannot follow its savepoints, and keep their locks until it ends.
+    /// The lock sessions cannot follow the transaction's savepoints, and keep their locks until the transaction ends.
     retains_locks: bool,
-    /// The last statement ends it.
+    /// The last statement ends the transaction.
     is_ending: bool,
     /// The arguments of `synapsedb.locked_tables()` for the rows that cursors, portals or deferred triggers can lock
     /// later.
     later_claims: BTreeSet<String>,
-    /// The same for the unnamed portal.
+    /// Like `later_claims`, for the unnamed portal.
     portal_claims: BTreeSet<String>,
     /// The policy of the last cursor or portal with a locking clause.
     portal_policy: WaitPolicy,
     /// A Bind has been recorded, and its Execute has not.
     has_bind: bool,
-    /// The digests of its first commands, and those of the attempt that it seems to repeat.
+    /// The digests of the transaction's first commands, and those of the attempt that it seems to repeat.
     commands: Vec<u64>,
     repeated: Vec<u64>,
-    /// The ErrorResponse with which its commit fails.
+    /// The ErrorResponse with which the transaction's commit fails.
     failure: Option<Bytes>,
 }
 
@@ -171,7 +171,7 @@ impl RowLocks {
         self.search_again();
     }
 
-    /// A cursor, a portal or a deferred trigger continues an earlier statement.
+    /// Schedules another confirmation, because a cursor, a portal or a deferred trigger continues an earlier statement.
     fn search_again(&mut self) {
         let Transaction { later_claims, portal_claims, first_round, last_round, .. } =
             &self.transaction;
@@ -194,7 +194,7 @@ impl RowLocks {
         self.span.runs_code = true;
     }
 
-    /// Releases the locks that were taken in advance if the transaction turns out to be another one.
+    /// Releases the locks that were taken in advance if the transaction turns out not to repeat the failed attempt.
     fn compare_with_failed_attempt(&mut self, digest: u64) {
         let transaction = &mut self.transaction;
         let expected = transaction.repeated.get(transaction.commands.len());

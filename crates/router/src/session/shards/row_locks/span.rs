@@ -19,16 +19,16 @@ pub(crate) enum WaitPolicy {
 pub(crate) struct Events {
     /// The number of statements other than transaction control and settings.
     pub(crate) commands: u32,
-    /// One of them can run further statements.
+    /// A statement can run further statements.
     pub(crate) runs_code: bool,
     pub(crate) policy: WaitPolicy,
-    /// One of them can lock more rows in later requests.
+    /// A statement can lock more rows in later requests.
     pub(crate) has_cursor: bool,
-    /// One of them is a DECLARE, or is bound to a portal that can be suspended.
+    /// A statement is a DECLARE, or is bound to a portal that can be suspended.
     pub(crate) opens_portal: bool,
-    /// One of them is a FETCH or a MOVE.
+    /// A statement is a FETCH or a MOVE.
     pub(crate) fetches: bool,
-    /// One of them has a locking clause, or calls code that has one.
+    /// A statement has a locking clause, or calls code that has one.
     pub(crate) locks_rows: bool,
     /// The digest of the names in the first command.
     pub(crate) digest: Option<u64>,
@@ -52,7 +52,7 @@ pub(super) struct Span {
     /// The arguments of `synapsedb.locked_tables()`.
     pub(super) claims: BTreeSet<String>,
     pub(super) commands: u32,
-    /// The number of the transaction's recorded commands that precede it.
+    /// The number of the transaction's recorded commands that precede the span.
     pub(super) first_command: usize,
     pub(super) runs_code: bool,
     pub(super) policy: WaitPolicy,

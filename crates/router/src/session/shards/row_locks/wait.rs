@@ -1,4 +1,5 @@
-//! Waits for a lock session, and ends the wait for the reasons for which the transaction's own server would.
+//! Waits for a lock session. The wait is interrupted for the same reasons as a lock wait on the
+//! transaction's own server.
 
 use std::io;
 use std::pin::pin;
@@ -40,7 +41,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// The circumstances of a wait.
+/// The context of a wait for a lock session.
 pub(super) struct Waiter<'a> {
     pub(super) context: &'a SessionContext,
     pub(super) server: &'a mut Connection,
@@ -156,7 +157,7 @@ pub(super) fn error_sql(node: NodeId, error: &LockError, is_nowait: bool, waits:
     }
 }
 
-/// A lock on an outdated row version or table would block the node's apply workers.
+/// Waits until a node has caught up. A lock on an outdated row version or table would block the node's apply workers.
 async fn catch_up(context: &SessionContext, node: NodeId) -> anyhow::Result<()> {
     let known = context.cluster().shards.as_ref().zip(context.database_id());
     let (service, database) = known.context("the database has been dropped")?;
