@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::peers::{self, PeerAddress};
 use crate::runtime::tick;
 
-/// The service that takes the caller's new address. An older agent returns an error.
+/// The service that receives the caller's new address. An older agent returns an error.
 const ANNOUNCE: &str = "members.address";
 /// The interval between searches, and the timeout of an announcement.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ impl Relocations {
     ) {
         let Some(current) = self.peers.address(node) else { return };
         if let Some(own) = moved_to {
-            // The next search repeats it.
+            // If the announcement fails, the next search repeats it.
             let _ = self.peers.call_json::<()>(node, ANNOUNCE, own, INTERVAL).await;
         }
         let mut candidates = BTreeSet::from([registered.to_owned()]);

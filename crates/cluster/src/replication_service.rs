@@ -40,7 +40,7 @@ pub trait ReplicationService: Send + Sync {
     /// members have confirmed the commit of process `pid`; `false` immediately if another process canceled the wait.
     fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool>;
 
-    /// Has the agent of `node` publish these changes immediately, and waits until a quorum has stored them.
+    /// Makes the agent of `node` publish these changes immediately, and waits until a quorum has stored them.
     fn publish(&self, node: NodeId, changes: PolledChanges) -> BoxFuture<'_, anyhow::Result<()>>;
 
     /// Whether endpoint commits wait for other members by default.
@@ -49,7 +49,7 @@ pub trait ReplicationService: Send + Sync {
     /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
 
-    /// How long flow control delays the response to a commit that wrote.
+    /// How long flow control delays the response to the commit of a write transaction.
     fn commit_delay(&self) -> Duration;
 
     /// Whether all roles may write transaction markers.
@@ -93,11 +93,11 @@ impl PolledChanges {
 pub struct Position {
     /// The position up to which the node's WAL has been read.
     pub read: Lsn,
-    /// The last of its own transactions that had committed by then.
+    /// The node's last own transaction that had committed by that position.
     pub published: Lsn,
-    /// The last transaction of every other origin that its readers can have seen.
+    /// For every other origin, the last transaction that the node's readers can have seen.
     pub applied: VersionVector,
-    /// The last transaction of every origin that it can forward.
+    /// For every origin, the last transaction that the node can forward.
     pub received: VersionVector,
     /// For every origin, the WAL position up to which `received` is complete.
     pub received_ends: VersionVector,

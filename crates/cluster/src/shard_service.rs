@@ -22,12 +22,12 @@ pub trait ShardService: Send + Sync {
     /// Reports that a server has partially stored tables, which this agent does not know until it has read a catalog.
     fn expect_partial_tables(&self, database: DatabaseId);
 
-    /// Waits briefly until a node shows everything that any owner has acknowledged.
+    /// Waits briefly until every commit that any shard owner has acknowledged is visible on a node.
     fn catch_up(&self, database: DatabaseId, node: NodeId) -> BoxFuture<'_, anyhow::Result<Round>> {
         self.catch_up_to(database, node, Instant::now())
     }
 
-    /// Like [`Self::catch_up`], for what was acknowledged before `time`.
+    /// Like [`Self::catch_up`], for the commits that were acknowledged before `time`.
     fn catch_up_to(
         &self,
         database: DatabaseId,
@@ -39,14 +39,14 @@ pub trait ShardService: Send + Sync {
     fn leased_shards(&self, database: DatabaseId, node: NodeId, catalog: &Arc<Catalog>)
     -> ShardSet;
 
-    /// Has a node catch up in the background.
+    /// Makes a node catch up in the background.
     fn start_catch_up(&self, database: DatabaseId, node: NodeId);
 
     /// Relays the notifications of a channel between the nodes, from the next [`Self::catch_up`] until the result is
     /// dropped.
     fn relay(&self, database: DatabaseId, channel: &str) -> Arc<str>;
 
-    /// Lets a backend on `node` reach the shards that this node does not store, until the result is dropped.
+    /// Gives a backend on `node` access to the shards that `node` does not store, until the ticket is dropped.
     fn ticket(
         &self,
         database: DatabaseId,
@@ -63,9 +63,9 @@ pub trait ShardService: Send + Sync {
 pub struct Round {
     /// The catalog of the node.
     pub catalog: Arc<Catalog>,
-    /// The node shows the commits that were acknowledged before this time.
+    /// The commits that were acknowledged before this time are visible on the node.
     pub started: Instant,
-    /// The positions that it shows. Absent while an agent of an earlier release is a member.
+    /// The positions that are visible on the node. Absent while an agent of an earlier release is a member.
     pub seen: Option<VersionVector>,
 }
 
@@ -88,11 +88,11 @@ pub trait Ticket: Send {
     /// The argument for the server's functions.
     fn id(&self) -> &str;
 
-    /// Reports that the backend has taken its snapshot, for which commits wait.
+    /// Reports that the backend has taken its snapshot, which releases the commits that were waiting for it.
     fn release_commits(&self);
 }
 
-/// The schema as far as it determines where a transaction runs and how it commits.
+/// The parts of the schema that determine where a transaction runs and how it commits.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// The keys of the distributed tables, by unqualified table name.
@@ -119,7 +119,7 @@ pub struct Key {
     /// Whether reading the rows of one key involves no other rows.
     #[serde(default)]
     pub has_local_reads: bool,
-    /// The same for writing them.
+    /// Whether writing the rows of one key involves no other rows.
     #[serde(default)]
     pub has_local_writes: bool,
     /// Whether any table has a deferrable constraint. Earlier releases accept new fields only in a key.

@@ -15,8 +15,8 @@ use crate::lock_service::{LockSessions, RemoteLocks};
 /// client's transaction, and then calls [`commit`](Self::commit). A transaction for which `commit` is never called is
 /// rolled back.
 pub trait TransactionService: Send + Sync {
-    /// Makes sure that `origin` can coordinate a transaction that is prepared within the next few seconds. Returns
-    /// immediately if it recently could.
+    /// Ensures that `origin` can coordinate a transaction that is prepared within the next few seconds. Returns
+    /// immediately if that was recently confirmed.
     fn announce(&self, origin: NodeId) -> BoxFuture<'_, Result<(), CommitFailure>>;
 
     /// Commits or rolls back a prepared transaction. Returns a node on which the committed transaction is visible:
@@ -39,7 +39,7 @@ pub trait TransactionService: Send + Sync {
     /// The sessions that hold locks on this node for the transactions of other nodes.
     fn lock_sessions(&self) -> Vec<LockSession>;
 
-    /// Ends the wait of such a session with the description of a deadlock. Returns false if none waits in `pid`.
+    /// Aborts the wait of a lock session with a deadlock report. Returns false if no lock session waits in `pid`.
     fn abort_lock_wait(&self, pid: u32, detail: String) -> bool;
 }
 
@@ -48,14 +48,14 @@ pub trait TransactionService: Send + Sync {
 pub struct CommitRequest {
     /// The transaction.
     pub gid: Gid,
-    /// How many members must accept it.
+    /// How many members must accept the transaction.
     pub scope: Scope,
-    /// If it ran on the primary through the write or split endpoint, the primary's epoch. It then commits only within
-    /// that epoch.
+    /// The primary's epoch, if the transaction ran on the primary through the write or split endpoint. The transaction
+    /// then commits only within that epoch.
     pub epoch: Option<Epoch>,
-    /// The shard owners that must accept it.
+    /// The shard owners that must accept the transaction.
     pub votes: Votes,
-    /// The process ID of the backend that prepared it.
+    /// The process ID of the backend that prepared the transaction.
     pub pid: u32,
     /// The transaction's lock sessions, and the version of the shard map by which their nodes were chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]

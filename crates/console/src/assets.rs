@@ -4,7 +4,8 @@ use axum::Router;
 use axum::http::header;
 use axum::routing::get;
 
-/// Nothing is loaded from elsewhere, no string can become markup, and no other site can frame the console.
+/// The content security policy: nothing is loaded from other origins, no string can become markup, and no other site
+/// can frame the console.
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 

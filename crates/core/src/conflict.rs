@@ -49,9 +49,9 @@ pub enum Decision {
 
 /// Resolves an incoming insert or update of a row under last write wins.
 ///
-/// The latest of a row's writes and deletes determines its state. The row is absent if that is a delete, or has lost a
-/// unique value to a later write of another row. The result depends on the set of writes, not on their arrival order.
-/// The writes of one origin arrive in order, so the later arrival is the later write.
+/// The latest of a row's writes and deletes determines its state. The row is absent if the latest is a delete, or a
+/// write that has lost a unique value to a later write of another row. The result depends on the set of writes, not on
+/// their arrival order. The writes of one origin arrive in order, so the later arrival is the later write.
 pub fn decide(facts: Facts, incoming: RowVersion) -> Decision {
     let later = |other: RowVersion| other.origin != incoming.origin && other > incoming;
     if facts.present.is_some_and(later) || facts.deleted.is_some_and(|deleted| deleted > incoming) {

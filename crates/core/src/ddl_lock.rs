@@ -10,7 +10,8 @@ use crate::ids::{Epoch, NodeId};
 /// How long a renewal lasts.
 pub const LEASE_MS: u64 = 3000;
 
-/// How long gossip must report no majority. An agent that was suspended briefly considers all peers unreachable.
+/// How long gossip must report that no majority is reachable. The delay is needed because an agent that was suspended
+/// briefly considers all peers unreachable.
 const MINORITY_AFTER_MS: u64 = 500;
 /// How long a step that needs a majority may fail, whatever gossip reports.
 const STALLED_AFTER_MS: u64 = 15_000;
@@ -112,7 +113,7 @@ pub struct GateFacts {
 }
 
 impl GateFacts {
-    /// Decides the gate. A lease that has merely lapsed closes it: a false suspicion must cost only latency.
+    /// Determines the gate. A lease that has merely expired closes the gate: a false suspicion must only add latency.
     pub fn gate(&self, now_ms: u64) -> Gate {
         let has_lasted = |since_ms: u64, limit_ms: u64| now_ms >= since_ms + limit_ms;
         let is_minority =

@@ -25,7 +25,7 @@ pub struct TransactionPoint<'a> {
 /// The action to take on a transaction now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// Apply it.
+    /// Apply the transaction.
     Deliver,
     /// The transaction depends on a transaction that has not been applied here.
     AwaitOrigin {
@@ -36,12 +36,12 @@ pub enum Delivery {
     },
     /// The transaction's commit time is ahead of the local clock, within the allowed skew.
     AwaitClock {
-        /// Microseconds until the clock reaches it.
+        /// Microseconds until the local clock reaches the commit time.
         us: i64,
     },
     /// The commit time is ahead of the local clock by more than the allowed skew: one of the two clocks is wrong.
     ClockSkew {
-        /// Microseconds by which it is ahead.
+        /// Microseconds by which the commit time is ahead.
         us: i64,
     },
     /// The transaction has already been applied.

@@ -50,8 +50,8 @@ pub fn reached(acknowledged: impl IntoIterator<Item = Lsn>, needed: usize) -> Op
     Some(sorted.get(nth).copied().unwrap_or(Lsn::ZERO))
 }
 
-/// Whether the origin and the peers that are ahead of one peer form a quorum without it. The first peer is never
-/// outside, nor is one that only ties with others.
+/// Whether the origin and the peers that are ahead of the peer at position `own` form a quorum without that peer. The
+/// most advanced peer is never outside the quorum, and peers at the same position do not count as ahead.
 pub fn is_outside_quorum<P: Ord>(
     own: &P,
     peers: impl IntoIterator<Item = P>,

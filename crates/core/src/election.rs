@@ -27,7 +27,7 @@ pub struct Timing {
     pub election_max_ms: u64,
     /// The part of a round trip that the configured timeouts do not allow for.
     pub network_delay_ms: u64,
-    /// The same for a durable write of this node's log.
+    /// The part of a durable write of this node's log that the configured timeouts do not allow for.
     pub write_delay_ms: u64,
 }
 
@@ -77,8 +77,8 @@ impl Timing {
         lease_ms + random_ms + self.network_delay_ms + 2 * self.write_delay_ms
     }
 
-    /// The age up to which a majority's confirmation is valid. The age counts from the request, so it reaches the
-    /// duration of two calls.
+    /// The age up to which a majority's confirmation is valid. The age is measured from the request, so it can reach
+    /// the duration of two calls.
     pub fn confirmation_ms(self) -> u64 {
         self.election_max_ms + 2 * self.network_delay_ms + 4 * self.write_delay_ms
     }

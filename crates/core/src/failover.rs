@@ -17,7 +17,7 @@ use crate::version::VersionVector;
 
 /// A node's priority counts only while its replication lag is below this.
 const BACKLOG_MAX_MS: u64 = 2_000;
-/// How long a stalled disk is awaited if the successor's disk has been slow too.
+/// How long failover waits for a stalled disk to recover if the successor's disk has been slow too.
 const STALL_WAIT_MS: u64 = 30_000;
 
 /// The failover thresholds.
@@ -27,9 +27,9 @@ pub struct Config {
     /// How long a primary may be unable to serve, without being known to be down, before it is replaced, in
     /// milliseconds.
     pub unready_ms: u64,
-    /// How long after a change of the primary the next one waits, in milliseconds, unless it is down or cut off.
+    /// The minimum time between two changes of the primary, in milliseconds, unless the primary is down or cut off.
     pub cooldown_ms: u64,
-    /// How long a failed primary is awaited if no successor could serve any database, in milliseconds.
+    /// How long to wait for a failed primary to return if no successor could serve any database, in milliseconds.
     pub incomplete_wait_ms: u64,
     /// The replication lag above which a takeover would be slow, in milliseconds.
     pub catch_up_ms: u64,
@@ -222,7 +222,8 @@ pub fn has_slow_disk(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
     faster_nodes(facts, config, node) > facts.state.active_nodes().count() / 2
 }
 
-/// A shard owner that has failed by the rules for a primary. While failover is paused, the writes wait for it.
+/// A shard owner that has failed, by the same criteria as a primary. `None` while failover is paused; writes then wait
+/// for the owner.
 pub fn failed_owner(facts: &Facts<'_>, config: &Config) -> Option<NodeId> {
     facts.state.all_owners().into_iter().find(|owner| {
         !facts.state.paused
@@ -316,8 +317,8 @@ fn has_failed(facts: &Facts<'_>, config: &Config, node: NodeId) -> bool {
 
 /// The node that has applied the most from the unavailable origins; available origins can still send their own
 /// transactions. Nodes are ranked by the old primary's transactions, then by the nodes they cover, then by the lowest
-/// ID. (A node that covers another ranks at least as high by the first two criteria, so it is never passed over for
-/// it.)
+/// ID. (A node that covers another ranks at least as high by the first two criteria, so the covered node is never
+/// preferred by them.)
 fn most_advanced(facts: &Facts<'_>, eligible: &[NodeId]) -> Option<NodeId> {
     let lost = |node: NodeId| -> VersionVector {
         let applied = facts.nodes.get(&node).map(|node| node.applied.clone()).unwrap_or_default();

@@ -13,9 +13,9 @@ use crate::lsn::Lsn;
 pub const INTERVAL_MS: u64 = 250;
 /// The backlog above which writers are delayed.
 const THRESHOLD_MS: u64 = 2_000;
-/// The backlog at which delayed writers are held.
+/// The backlog that flow control aims to maintain while writers are delayed.
 const TARGET_MS: u64 = 1_500;
-/// A shorter backlog is not reported.
+/// The shortest backlog that is reported.
 const REPORTED_MS_MIN: u64 = 250;
 /// Writers are slowed so that the backlog would reach the target in this time.
 const DRAIN_MS: u64 = 5_000;
@@ -27,14 +27,14 @@ const LOAD_PERCENT_MAX: u64 = 1_000;
 const OVERLOAD_STEP_US: u64 = 100;
 /// The resolution of the routers' timers.
 const TIMER_US: u64 = 1_000;
-/// A shorter average delay ends flow control.
+/// Flow control ends when the average delay falls below this value.
 const DELAY_MIN_US: u64 = 10;
 
 /// A report needs this many samples with progress. A single large transaction has only one.
 const ADVANCES_MIN: usize = 3;
 /// The apply rate is measured over this time, or longer if advances are rare.
 const RATE_WINDOW_MS: u64 = 1_100;
-/// A longer time between two advances is a stall.
+/// The longest time between two advances that does not count as a stall.
 const GAP_MAX_MS: u64 = 3_000;
 /// An advance that is this much later than the recent ones is a stall too.
 const OVERDUE_MS: u64 = 1_000;
@@ -110,7 +110,8 @@ impl Meter {
         self.backlog(&sample).filter(|backlog| backlog.ms > REPORTED_MS_MIN)
     }
 
-    /// The expected time to apply what has been received. A stall is expected to last as long again.
+    /// The expected time to apply the received transactions. A stall is expected to continue for as long as it has
+    /// already lasted.
     pub fn catch_up_ms(&self) -> u64 {
         let (Some(now), Some(last)) = (self.recent.back(), self.advances.back()) else { return 0 };
         self.apply_ms(now.received.bytes_since(now.applied)).unwrap_or(0).max(now.ms_since(last))
@@ -149,7 +150,7 @@ impl Meter {
     }
 }
 
-/// Determines the delay of the response to each commit that wrote.
+/// Determines the delay of the response to the commit of each write transaction.
 #[derive(Debug, Default)]
 pub struct Throttle {
     delay_us: u64,

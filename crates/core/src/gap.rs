@@ -55,7 +55,7 @@ impl Gaps {
         self.0.get(&node).into_iter().flatten().map(|(database, gap)| (*database, gap))
     }
 
-    /// The gap that keeps the endpoints from routing a database's clients to a node.
+    /// The gap that prevents the endpoints from routing a database's clients to a node.
     pub fn blocking(&self, node: NodeId, database: DatabaseId) -> Option<&Gap> {
         self.get(node, database).filter(|gap| !gap.is_serving)
     }

@@ -64,7 +64,7 @@ pub struct Commit {
     pub alone: bool,
 }
 
-/// A transaction as a writer: its version, and what it had seen.
+/// A transaction as a writer: its version, and the transactions that it had seen.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
     /// The version of every row that it writes.
@@ -79,7 +79,8 @@ impl Writer<'_> {
         other.origin == self.version.origin || self.vector.includes(other.origin, other.lsn)
     }
 
-    /// The position up to which it had seen the writes of an origin. Those of its own origin all count as seen.
+    /// The position up to which this writer had seen the writes of an origin. All writes of its own origin count as
+    /// seen.
     fn seen_through(&self, origin: NodeId) -> Lsn {
         if origin == self.version.origin { Lsn(u64::MAX) } else { self.vector.get(origin) }
     }
@@ -149,7 +150,7 @@ pub struct History {
     forgotten: VersionVector,
     /// The positions up to which transactions have been reported as applied locally.
     applied: VersionVector,
-    /// Per side of a foreign key, the last write of each origin that matters to the other side.
+    /// For each side of a foreign key, the last write of each origin that affects the other side.
     touched: BTreeMap<Digest, VersionVector>,
     overflow: Option<Overflow>,
 }
@@ -207,7 +208,7 @@ impl History {
         growing.push_back((commit.lsn, vector));
     }
 
-    /// The changes of a transaction were reverted here, so they no longer conflict with any write.
+    /// Records that a transaction's changes were reverted locally, so that they no longer conflict with any write.
     pub fn retract(&mut self, origin: NodeId, lsn: Lsn) {
         self.tombstones.retract(origin, lsn);
         self.claims.retract(origin, lsn);
@@ -217,8 +218,9 @@ impl History {
         }
     }
 
-    /// The commit time up to which the writers of local rows were seen by a transaction of `origin` with this `vector`
-    /// and commit `time`, have the same origin, or lose to it. A row with a later writer needs a detailed check.
+    /// A commit time for a transaction of `origin` with this `vector` and commit `time`. Up to that time, each writer
+    /// of a local row was seen by the transaction, has the same origin, or loses to the transaction. A row with a later
+    /// writer needs a detailed check.
     ///
     /// A transaction that is still unknown but will be applied before this one is older, and loses. A partial write
     /// would preserve some of the older write's columns, so with [`WriteScope::Part`] losing writers do not count.

@@ -16,17 +16,18 @@ use crate::state::{ClusterState, Level};
 /// Clock rates may differ by one part in this many.
 const DRIFT: u64 = 50;
 
-/// The most that a lease is extended. A restarted agent must assume that it has granted this much.
+/// The maximum extension of a lease. A restarted agent must assume that it has granted this extension.
 pub const EXTENSION_MAX_MS: u64 = 1_200;
 
-/// How much longer the lease must be between distant nodes. A router learns of a grant with the next renewal, and needs
-/// it until the renewal after that arrives, which takes three round trips in all.
+/// The lease extension for distant nodes. A router learns of a grant with the next renewal, and relies on the grant
+/// until the following renewal arrives, which takes three round trips in all.
 pub fn extension_ms(state: &ClusterState, network_delay_ms: u64) -> u64 {
     // After a restart, an older agent would not honor the extension.
     if state.level < Level::CONTAINMENT { 0 } else { (3 * network_delay_ms).min(EXTENSION_MAX_MS) }
 }
 
-/// Whether writes stop when the lease ends. Of two nodes, neither can replace the other without it.
+/// Whether writes stop when the lease ends. In a two-node cluster they do not, because neither node can replace the
+/// primary without the other's vote.
 pub fn needs_majority(state: &ClusterState, writes_without_majority: bool) -> bool {
     state.active_nodes().count() > 2 && !writes_without_majority
 }

@@ -32,7 +32,8 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// `None` requests another round, before which the link must deliver all changes that this round has seen.
+    /// Compares the checksums of one round. `None` requests another round, before which the link must deliver all
+    /// changes that this round has seen.
     pub fn round(&mut self, one: &Checksums, other: &Checksums) -> Option<Verdict> {
         if self.rounds == 0 {
             self.suspects =
@@ -69,7 +70,7 @@ pub struct Sequence {
 }
 
 impl Sequence {
-    /// Whether the ranges that both will use next intersect.
+    /// Whether the ranges that the two sequences will use next intersect.
     pub fn overlaps(&self, other: &Self) -> bool {
         let (one, other) = (self.next_range(), other.next_range());
         one.0 <= other.1 && other.0 <= one.1

@@ -1,5 +1,5 @@
 //! Schedules the groups of parallel apply: which changes wait for an earlier group, how large a group is, and when
-//! parallel apply does not pay.
+//! parallel apply is not worthwhile.
 //!
 //! These rules only avoid wasted work. A dependency that they miss makes a statement fail or time out, and the
 //! transactions are then applied serially.
@@ -14,7 +14,7 @@ use crate::lsn::Lsn;
 const GROUP_US: u64 = 30_000;
 /// The assumed time per row before the first measurement.
 const FIRST_ROW_US: u64 = 4_000;
-/// Rows that take less time are cached, and serial apply writes them with less CPU time.
+/// Rows that take less than this time count as cached. Serial apply writes such rows with less CPU time.
 const CACHED_ROW_US: u64 = 150;
 /// How long apply remains serial after the rows were found to be cached.
 const CACHED_PAUSE_MS: u64 = 3_000;

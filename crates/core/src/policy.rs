@@ -130,7 +130,7 @@ impl Outcome {
 }
 
 impl Write<'_> {
-    /// Whether this write had seen the other one (or is it).
+    /// Whether this write had seen `other`, or is the same write.
     pub fn covers(&self, other: RowVersion) -> bool {
         match self.version.origin == other.origin {
             true => self.version.lsn >= other.lsn,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::lsn::Lsn;
 
-/// How long apply counts as delayed by reads after it was last seen to be.
+/// How long apply counts as delayed by reads after such a delay was last observed.
 const DELAYED_MS: u64 = 3_000;
 /// How long prefetching continues after any session was last seen reading.
 const COLD_MS: u64 = 5_000;

@@ -6,7 +6,7 @@
 use crate::lsn::Lsn;
 use crate::time::Timestamp;
 
-/// No transaction is applied this long before its commit time.
+/// A safety margin for clock differences: no transaction is applied this long before its commit time.
 const CLOCK_MARGIN_US: i64 = 60_000_000;
 
 /// The stored result of an earlier verification. Transaction IDs include their epoch.
@@ -45,7 +45,8 @@ pub struct SearchPlan {
 }
 
 impl Evidence {
-    /// Prefers the record, because a copy or an upgrade of the server derives `observed` from unverified progress.
+    /// Plans the search. The `verified` record is preferred, because a copy or an upgrade of the server derives
+    /// `observed` from unverified progress.
     pub fn plan(&self) -> SearchPlan {
         let is_frozen = self.verified.is_some_and(|verified| verified.horizon < self.oldest_xid);
         match self.verified {

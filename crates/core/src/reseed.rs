@@ -28,7 +28,8 @@ pub fn obstacles(state: &ClusterState, node: NodeId) -> Vec<String> {
     own.chain(others).collect()
 }
 
-/// The time from the start of the last of `attempts` to the next attempt. It grows, because each restarts the node.
+/// The time from the start of the last of `attempts` to the next attempt. The interval grows, because each attempt
+/// restarts the node.
 pub fn retry_interval(attempts: usize) -> Duration {
     Duration::from_secs(15 << attempts.min(8))
 }

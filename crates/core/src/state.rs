@@ -141,7 +141,7 @@ pub struct Member {
     pub incarnation: Incarnation,
     /// Whether the node belongs to the cluster.
     pub status: MemberStatus,
-    /// Where it listens.
+    /// The node's listen addresses.
     pub addresses: Addresses,
     /// PostgreSQL's own identifier of the data directory (decimal, as `pg_control_system()` prints it); empty when it
     /// was not yet known.
@@ -333,7 +333,7 @@ impl ClusterState {
         self.maintenance.get(&node) == Some(&Maintenance::Fenced)
     }
 
-    /// Whether the states differ only in what the lease does not depend on, such as their terms and shard map.
+    /// Whether the states differ only in fields that do not affect the lease, such as the terms and the shard map.
     pub fn equals_but_for_terms(&self, other: &Self) -> bool {
         *self
             == Self {
@@ -352,7 +352,7 @@ impl ClusterState {
             }
     }
 
-    /// Removes what refers to a removed member or a dropped database.
+    /// Removes all references to removed members and dropped databases.
     fn prune_references(&mut self) {
         let present: Vec<NodeId> = self.present().map(|(node, _)| node).collect();
         let dropped = &self.databases.dropped;

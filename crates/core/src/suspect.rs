@@ -102,7 +102,8 @@ impl ClusterState {
         self.soundness(node) == Soundness::Sound
     }
 
-    /// The suspicion that keeps a database's reads away from a node. A suspect primary serves.
+    /// The suspicion that prevents a database's reads from being routed to a node. A suspect primary still serves
+    /// reads.
     pub fn blocking_suspicion(&self, node: NodeId, database: DatabaseId) -> Option<&Suspicion> {
         self.suspects.get(node, database).filter(|_| self.primary != Some(node))
     }

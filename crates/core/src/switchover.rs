@@ -33,7 +33,7 @@ pub struct Config {
 /// The record of automatic switchovers in the cluster state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cooldown {
-    /// The time of the last one, on its proposer's clock.
+    /// The time of the last automatic switchover, on its proposer's clock.
     started_at: Timestamp,
     doublings: u32,
 }
@@ -79,7 +79,8 @@ impl Cooldown {
         Self { started_at: now, doublings }
     }
 
-    /// The absolute difference, so that a clock that was far ahead does not block switchovers indefinitely.
+    /// The time since the cooldown started, as an absolute difference, so that a clock that was far ahead does not
+    /// block switchovers indefinitely.
     fn elapsed_ms(self, now: Timestamp) -> u64 {
         now.us_since(self.started_at).unsigned_abs() / 1_000
     }

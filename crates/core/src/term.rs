@@ -14,7 +14,7 @@ use crate::shard::ShardMap;
 /// A period in which one node takes the endpoint's writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
-    /// Identifies it: the epoch in which it began, or the next number that no earlier term has.
+    /// The term's identifier: the epoch in which it began, or the next number that no earlier term has.
     pub id: Epoch,
     /// The term's latest epoch. A term continues when its node becomes the primary again before any other takes over.
     pub epoch: Epoch,
@@ -24,7 +24,7 @@ pub struct Term {
     pub incarnation: Incarnation,
     /// The commit LSN of the last transaction within the term; `None` while the term is open.
     pub end: Option<Lsn>,
-    /// Up to here a majority had its transactions at the last takeover that the term has outlasted.
+    /// The position up to which a majority had the term's transactions at the last takeover that the term survived.
     #[serde(default)]
     pub confirmed: Lsn,
 }
@@ -52,11 +52,11 @@ pub enum Placement {
 /// The action to take for an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrphanAction {
-    /// The primary repeats it as a new transaction, unless it conflicts.
+    /// The primary replays the orphan as a new transaction, unless it conflicts.
     Replay,
     /// The orphan is recorded and does not take effect.
     Discard,
-    /// That depends on orphans that may still arrive.
+    /// The decision depends on orphans that may still arrive.
     Wait,
 }
 

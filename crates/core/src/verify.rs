@@ -114,9 +114,9 @@ pub fn judge_row(looks: &[RowSample], limits: RecheckLimits) -> RowVerdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fault {
-    /// Most nodes have it, this one does not.
+    /// Most nodes have the row, but this node does not.
     Missing,
-    /// Most nodes do not have it, this one does.
+    /// This node has the row, but most nodes do not.
     Extra,
     /// The row's values differ from those on most nodes.
     Different,
@@ -196,7 +196,7 @@ pub fn next_suspended(
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     percent: u64,
-    /// When the work done so far has fallen to that share.
+    /// The time at which the work done so far no longer exceeds the permitted share.
     balanced_at_ms: u64,
 }
 

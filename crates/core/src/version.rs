@@ -21,7 +21,7 @@ pub struct VersionVector(BTreeMap<NodeId, Lsn>, #[serde(skip)] Vec<(NodeId, Lsn)
 /// The causal order of two version vectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Causality {
-    /// Both have seen the same.
+    /// Both vectors have seen the same transactions.
     Equal,
     /// The left has seen less than the right.
     Before,
@@ -47,7 +47,7 @@ impl VersionVector {
         lsn <= self.get(origin) || self.1.contains(&(origin, lsn))
     }
 
-    /// Records that one transaction was seen without those before it: it was seen as a copy in another stream.
+    /// Records that one transaction was seen without its predecessors, as a copy in another stream.
     pub fn include(&mut self, origin: NodeId, lsn: Lsn) {
         if !self.includes(origin, lsn) {
             self.1.push((origin, lsn));

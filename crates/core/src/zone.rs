@@ -66,7 +66,8 @@ impl ClusterState {
         self.labels.get(&node)?.zone.as_ref()
     }
 
-    /// The failover priority of a node. A higher value is preferred, and no value excludes the node.
+    /// The failover priority of a node. A higher value is preferred, but even the lowest value does not exclude the
+    /// node.
     pub fn priority(&self, node: NodeId) -> u8 {
         self.labels.get(&node).map_or(DEFAULT_PRIORITY, |labels| labels.priority)
     }
@@ -84,7 +85,7 @@ impl ClusterState {
         self.zone(own).is_some_and(|zone| self.zone(node) != Some(zone))
     }
 
-    /// Returns whether the state has changed. Default labels are not stored.
+    /// Sets a node's labels, and returns whether the state has changed. Default labels are not stored.
     pub(crate) fn set_labels(&mut self, node: NodeId, labels: &Labels) -> bool {
         if *labels == Labels::default() {
             return self.labels.remove(&node).is_some();

@@ -181,7 +181,7 @@ fn steps(history: &History, here: NodeId, at: &Receiver, last: Timestamp) -> Vec
                 let causes = history.closure(&transaction.vector);
                 assert!(applied.covers(&causes), "{transaction:?} overtook {causes} at {here}");
                 assert!(at.now >= transaction.commit_time);
-                // In this history, the node commits next before it sees more than that commit had seen.
+                // Before its own next commit, the node may receive only the transactions that this commit had seen.
                 if own.is_none_or(|own| own.vector.get(origin) >= transaction.commit_lsn) {
                     let remote = transaction.version();
                     let row = match (last_write_wins(at.row, remote), at.row) {

@@ -1,5 +1,5 @@
-//! Names the function or subquery that replaces a relation without an alias. It has no schema, which may be all that
-//! distinguishes the relation from another one.
+//! Names the function or subquery that replaces a relation without an alias. The replacement has no schema, although
+//! the schema may be all that distinguishes the relation from another relation.
 
 use serde_json::Value;
 use synapsedb_pg::quote;

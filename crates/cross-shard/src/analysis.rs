@@ -60,7 +60,7 @@ pub struct Analysis {
     pub defines_object: bool,
     /// Whether that object may be temporary, and hide or read a table.
     pub defines_temporary: bool,
-    /// The prepared statement that it executes.
+    /// The name of the prepared statement that this statement executes.
     pub executed: Option<String>,
 }
 
@@ -170,12 +170,12 @@ impl Analysis {
             || lacks_shards && !is_listed()
     }
 
-    /// Whether the server has resolved it.
+    /// Whether the server has resolved the statement.
     pub fn is_resolved(&self) -> bool {
         self.is_resolved
     }
 
-    /// The unqualified names of its relations and routines.
+    /// The unqualified names of the statement's relations and routines.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.references.names.iter()
     }

@@ -16,7 +16,7 @@ use crate::refusal::Refusal;
 const BYTES_MAX: usize = 4 << 20;
 /// The approximate size of an analysis without its texts.
 const ENTRY_BYTES: usize = 2 << 10;
-/// Longer statements are rarely repeated with other constants.
+/// The size limit of a statement that becomes a template. Longer statements are rarely repeated with other constants.
 const TEMPLATE_BYTES_MAX: usize = 8 << 10;
 
 type Analyzed = Result<Rc<Analysis>, Refusal>;
@@ -54,7 +54,8 @@ impl Cache {
         known.entry(statement.to_vec()).or_insert(analyzed).clone()
     }
 
-    /// The shards of a statement, and an analysis that can be that of the same statement with other constants.
+    /// The shards that a statement needs, and its analysis, which may be shared with statements that differ only in
+    /// their constants.
     ///
     /// # Errors
     /// The statement is not supported.

@@ -11,7 +11,7 @@ use synapsedb_pg::sql::tree::{self, built_in, fields, list, names, open, text};
 
 /// The operators whose results are the same in all deterministic collations.
 const BYTEWISE: &str = "= <> ~~ !~~";
-/// The operators and functions that make no string of other values.
+/// The operators and functions that do not produce a string from values of other types.
 const NON_STRING_OPERATORS: &str =
     "= <> < <= > >= + - * / % ^ & | # << >> <<= >>= -> #> @> <@ && ? ?| ?& @@ <-> <=> <#> <+>";
 const NON_STRING_FUNCTIONS: &str = "abs ceil cosine_distance date_part date_trunc extract floor inner_product \
@@ -26,13 +26,13 @@ const TRANSPARENT_NODES: &str = "AArrayExpr AConst AExpr AIndices AIndirection A
     GroupingFunc GroupingSet IndexElem InsertStmt Integer Boolean JoinExpr List LockingClause MergeStmt \
     MergeWhenClause MultiAssignRef NamedArgExpr NullTest ParamRef RangeFunction RangeSubselect RangeVar ResTarget \
     RowExpr SelectStmt SetToDefault SortBy SqlvalueFunction String SubLink TypeCast UpdateStmt WindowDef";
-/// The planner can remove the operand from which these, and set operations, take their collation.
+/// The nodes in which, as in set operations, the planner can remove the operand that determines the collation.
 const ALTERNATIVES: &str = "CaseExpr CaseWhen CoalesceExpr MinMaxExpr";
 /// The functions whose results have no collation, the default one, or that of their arguments.
 const NEUTRAL_FUNCTIONS: &str = "array_agg avg bool_and bool_or btrim concat count current_setting generate_series \
     left length like_escape lower max md5 min rank right row_number string_agg substr substring sum to_char unnest \
     upper";
-/// The OIDs of the built-in types `name` and `name[]`, which have the collation "C", and the first of a domain.
+/// The OIDs of the built-in types `name` and `name[]`, which have the collation "C", and the lowest OID of a domain.
 const NAME_TYPES: [u32; 2] = [19, 1003];
 const FIRST_DOMAIN_OID: u32 = 10_000;
 
@@ -68,7 +68,8 @@ impl<'a> Collations<'a> {
         self.is_independent(table, node) || !equates_columns && self.is_transparent()
     }
 
-    /// The same for a sort key. EXPLAIN shows the collation of a sort unless it is the default.
+    /// Whether the text of a sort key has the meaning that the key has in the plan. EXPLAIN shows the collation of a
+    /// sort unless it is the default.
     pub(crate) fn preserves_order(&self, table: &Table, node: &Value) -> bool {
         let is_default = is_plain(node)
             && !self.report.is_null()

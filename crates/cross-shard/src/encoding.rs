@@ -7,7 +7,7 @@ use crate::refusal::Refusal;
 /// A class of client encodings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Encoding {
-    /// That of the database.
+    /// UTF-8, which is the encoding of the database.
     #[default]
     Utf8,
     /// No character contains an ASCII byte. Each byte is treated as a character, whose meaning only the server knows.

@@ -31,7 +31,7 @@ pub(crate) struct Filter {
 /// Prints the nodes that only the caller understands, such as columns. The hook is called first.
 pub(crate) type Hook<'a> = dyn Fn(&Value) -> Option<String> + 'a;
 
-/// `None` if another node cannot evaluate the expression.
+/// Prints an expression as SQL; `None` if another node cannot evaluate the expression.
 pub(crate) fn print(node: &Value, hook: &Hook<'_>) -> Option<String> {
     if let Some(sql) = hook(node) {
         return Some(sql);
@@ -151,7 +151,7 @@ pub(crate) fn direction(sort: &Value) -> Option<String> {
     Some([direction, nulls].concat())
 }
 
-/// Empty without items.
+/// Joins the items into a clause that starts with `keyword`; an empty string if there are no items.
 pub(crate) fn clause(
     keyword: &str,
     items: impl IntoIterator<Item = String>,

@@ -23,7 +23,7 @@ pub(crate) struct Grouping<'a> {
 }
 
 impl<'a> Grouping<'a> {
-    /// `None` unless every grouping set contains the primary key.
+    /// The edits that keep the query valid; `None` unless every grouping set contains the primary key.
     pub(crate) fn edits(&self, tokens: &Tokens<'_>) -> Option<Vec<Edit>> {
         let clause = list(&self.query["group_clause"]);
         let first =

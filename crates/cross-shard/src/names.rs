@@ -17,7 +17,7 @@ pub(crate) struct Relation {
     pub(crate) is_opaque: bool,
 }
 
-/// By quoted name.
+/// The relations by quoted name.
 pub(crate) type Relations = BTreeMap<String, Relation>;
 
 #[derive(Clone, Copy)]

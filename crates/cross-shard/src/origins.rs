@@ -1,5 +1,5 @@
-//! Traces the values with which a statement equates a column. A plan shows neither the rows of `VALUES` nor those with
-//! which an `INSERT` can conflict.
+//! Traces the values with which a statement equates a column. A plan shows neither the rows of `VALUES` nor the rows
+//! with which an `INSERT` can conflict.
 
 use pg_query::protobuf::{AExprKind, SubLinkType};
 use serde_json::Value;
@@ -106,7 +106,7 @@ impl<'a> Tracer<'a> {
         (filters, selected_by, shared)
     }
 
-    /// The rows with which those of an `INSERT` can conflict.
+    /// The existing rows with which the new rows of an `INSERT` can conflict.
     pub(crate) fn conflicts(self, insert: &'a Value, table: &Table) -> Conflicts {
         let inferred = list(&insert["on_conflict_clause"]["infer"]["index_elems"]);
         let is_inferred = |name: &String| inferred.iter().any(|it| open(it).1["name"] == **name);
@@ -223,7 +223,7 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    /// `cast` follows the expressions that have no type of their own in an `INSERT`.
+    /// Traces a column of a query. `cast` is appended to the expressions that have no type of their own in an `INSERT`.
     fn query(mut self, query: &'a Value, wanted: Wanted<'a>, cast: &str) -> Option<Origin<'a>> {
         self.depth += 1;
         let select = fields(query, "SelectStmt")

@@ -21,7 +21,7 @@ pub type Parameters<'a> = [Parameter<'a>];
 pub(crate) enum Key {
     Literal(String),
     Parameter {
-        /// Counted from 1.
+        /// The parameter's number, counted from 1.
         number: usize,
         /// The parameter's position in the text.
         location: usize,

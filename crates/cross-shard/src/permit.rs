@@ -101,7 +101,7 @@ impl<'a> Permit<'a> {
         )
     }
 
-    /// The digests on which the analyses rely, and the names for which they rely on the absence of one.
+    /// The digests on which the analyses rely, and the names that the analyses assume to have no digest.
     fn digests(&self, schema: &Schema) -> (BTreeMap<&str, i64>, Vec<&str>) {
         let (mut known, mut others) = (BTreeMap::new(), Vec::new());
         for name in

@@ -56,7 +56,7 @@ pub(crate) struct Reader<'a, 'c> {
 struct Context<'a> {
     target: &'a str,
     is_locked: bool,
-    /// The sort keys and the number of the rows that they read.
+    /// The sort keys, and the number of rows that the ancestors read.
     first: Option<(&'a [Value], i64)>,
 }
 
@@ -186,7 +186,7 @@ impl Printer<'_> {
         })
     }
 
-    /// A column of the scan. One of type `varchar` can have its cast to `text`.
+    /// The name of the scan's column that a node refers to. A `varchar` column may be wrapped in its cast to `text`.
     fn column(&self, node: &Value) -> Option<&str> {
         let cast = fields(node, "TypeCast");
         let [alias, name] =

@@ -44,7 +44,7 @@ struct Splitter<'a> {
 }
 
 impl Pushdown {
-    /// `None` if the statement has another shape, or would gain nothing.
+    /// Splits a statement for pushdown; `None` if the statement has an unsupported form, or would not benefit.
     pub(crate) fn of(known: Names<'_>, statement: &Value) -> Option<Self> {
         let schema = known.schema;
         let select =
@@ -286,7 +286,7 @@ fn column_sql((place, name): (usize, &str)) -> String {
     format!("synapsedb_{}.{}", place + 1, quote::ident(name))
 }
 
-/// Whether the rows of each result row are on the same nodes.
+/// Whether the table rows that are joined into each result row are stored on the same nodes.
 fn is_colocated(schema: &Schema, scope: &Scope<'_>) -> Option<bool> {
     let nodes = |place: usize| {
         Some(&schema.placements.0.get(&scope.items.get(place)?.table?.qualified)?.nodes)

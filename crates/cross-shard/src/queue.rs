@@ -11,7 +11,7 @@ use crate::tokens::{Edit, Tokens};
 
 /// The locations of the chosen rows.
 const CHOSEN: &str = "(select pg_catalog.current_setting('synapsedb.chosen_rows')::pg_catalog.tid[])::pg_catalog.tid[]";
-/// The most rows. Each needs an advisory lock.
+/// The maximum number of chosen rows. Each row needs an advisory lock.
 pub(crate) const ROWS_MAX: i64 = 1000;
 const CLAUSES: &str =
     "where order limit offset fetch for group having window union intersect except";
@@ -20,15 +20,15 @@ const CLAUSES: &str =
 pub(crate) struct Queue {
     pub(crate) alias: String,
     pub(crate) filter: String,
-    /// Empty, or with its keywords.
+    /// The ORDER BY clause including its keywords, or an empty string.
     pub(crate) order: String,
     /// The edits that restrict the query to the chosen rows.
     pub(crate) edits: Vec<Edit>,
 }
 
 impl Queue {
-    /// `None` unless the clauses have the same meaning outside the statement. `others` are the locations of its
-    /// other partially stored tables and views.
+    /// Extracts the clauses; `None` unless they have the same meaning outside the statement. `others` are the locations
+    /// of the statement's other partially stored tables and views.
     pub(crate) fn of(tokens: &Tokens<'_>, reference: &Reference, others: &[usize]) -> Option<Self> {
         let name = tokens.at(reference.location);
         let from = name.checked_sub(1).filter(|from| tokens.is(*from, "from"))?;

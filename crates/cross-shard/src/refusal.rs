@@ -55,7 +55,7 @@ impl Refusal {
         }
     }
 
-    /// The same as `synapsedb.reject_unplanned()`.
+    /// The same error that `synapsedb.reject_unplanned()` raises.
     pub(crate) fn unplanned(table: &str) -> Self {
         Self {
             sqlstate: UNSUPPORTED,

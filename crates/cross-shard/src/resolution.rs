@@ -21,14 +21,14 @@ const EXPLAIN: &str = "explain (verbose, costs off, format json) ";
 
 /// Statements that each return one value, and change nothing.
 pub struct PlanRequest {
-    /// The second takes the client's parameters.
+    /// The statements, of which the second takes the client's parameters.
     pub statements: [Vec<u8>; 3],
     /// The offset to add to an error position in the second statement to get the position in the client's statement.
     pub position_shift: isize,
 }
 
 impl PlanRequest {
-    /// `None` if the statement has no plan, or names no relation.
+    /// Builds the request for a statement; `None` if the statement has no plan, or names no relation.
     pub fn of(schema: &Schema, statement: &[u8], encoding: Encoding) -> Option<Self> {
         let analysis =
             Analysis::parse(Names { schema, resolved: None }, statement, encoding).ok()?;
@@ -55,7 +55,8 @@ impl PlanRequest {
 }
 
 impl Analysis {
-    /// Takes the values that a [`PlanRequest`] has returned. The result is valid only for these parameters.
+    /// Analyzes a statement with the values that a [`PlanRequest`] has returned. The result is valid only for these
+    /// parameters.
     ///
     /// # Errors
     /// The statement is not supported.
@@ -175,7 +176,8 @@ impl Analysis {
     }
 }
 
-/// A plan names columns by their aliases, which can be the names of other columns. Those of a hidden scan are unknown.
+/// Discards the scan filters that may use column aliases. A plan names columns by their aliases, which can be the names
+/// of other columns. The aliases of a hidden scan are unknown.
 fn ignore_renamed_filters(references: &[&mut Reference], scans: &mut [Scan<'_>], is_opaque: bool) {
     let is_own =
         |scan: &&mut Scan<'_>| references.iter().any(|it| it.qualified() == scan.table.qualified);
@@ -188,12 +190,13 @@ fn ignore_renamed_filters(references: &[&mut Reference], scans: &mut [Scan<'_>],
     }
 }
 
-/// A plan does not show which scan belongs to a reference, so each gets the rows of all scans that can.
+/// Sets the rows that a reference needs. A plan does not show which scan belongs to a reference, so the reference gets
+/// the rows of all scans that can belong to it.
 fn select_rows(reference: &mut Reference, scans: &[&Scan<'_>], is_opaque: bool) {
     let is_own: fn(&Scan<'_>) -> bool = match reference.access {
         Access::Read => |scan| !scan.is_target,
         Access::Lock => |scan| scan.is_locked,
-        // A condition needs the right to read, which the statement may not need.
+        // Evaluating a condition requires the privilege to read the table, which the statement itself may not require.
         Access::Change if !reference.is_restricted || !reference.filters.is_empty() => {
             |scan| scan.is_target
         }

@@ -1,8 +1,8 @@
 //! Keeps a statement that borrows rows from using only part of a concurrent commit.
 //!
-//! Under `READ COMMITTED`, it takes its snapshot only after the rows are borrowed. If its conditions alone determine
-//! its rows, it is restricted to those of one cut: the other nodes supply them, and the keys of the local rows are read
-//! at the cut too. Other statements are checked afterwards (`concurrent_inserts.sql`).
+//! Under `READ COMMITTED`, the statement takes its snapshot only after the rows are borrowed. If its conditions alone
+//! determine its rows, it is restricted to the rows of one cut: the other nodes supply them, and the keys of the local
+//! rows are read at the cut too. Other statements are checked afterwards (`concurrent_inserts.sql`).
 
 use synapsedb_core::shard::schema::Table;
 use synapsedb_pg::quote;
@@ -43,7 +43,7 @@ pub struct Circumstances {
     pub has_portal_name: bool,
 }
 
-/// Whether a reference chooses rows to change or lock. It does not if its subquery does that instead.
+/// Whether a reference chooses the rows to change or lock. False if its subquery chooses them instead.
 pub(crate) fn chooses_rows(reference: &Reference) -> bool {
     matches!(reference.access, Access::Change | Access::Lock)
         && reference.planned.as_ref().is_none_or(|rows| rows.condition != "false")
@@ -80,8 +80,9 @@ pub(crate) fn selection(
     )
 }
 
-/// The edits that restrict the query of a reference to those rows and the borrowed ones. `None` if it has no WHERE
-/// clause of its own, or if the role may be unable to read the table. Borrowing by a condition needs that too.
+/// The edits that restrict the query of a reference to the selected and the borrowed rows. `None` if the query has no
+/// WHERE clause of its own, or if the role may be unable to read the table. Borrowing by a condition also requires that
+/// privilege.
 pub(crate) fn edits(
     tokens: &Tokens<'_>,
     reference: &Reference,

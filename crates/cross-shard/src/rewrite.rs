@@ -24,7 +24,7 @@ pub struct Execution<'a> {
     pub analysis: &'a Analysis,
     /// The statement's parameters.
     pub parameters: &'a Parameters<'a>,
-    /// The shards of its node.
+    /// The shards that the executing node stores.
     pub stored: ShardSet,
     /// Whether the transaction has written to other shards, whose rows are then on two nodes.
     pub has_borrowed: bool,
@@ -73,7 +73,8 @@ impl<'a> Execution<'a> {
         self.rewrite(self.analysis, ticket)
     }
 
-    /// How its borrowed rows agree with its snapshot under `READ COMMITTED`. `used` is as for [`Self::borrowing`].
+    /// How the statement's borrowed rows are kept consistent with its snapshot under `READ COMMITTED`. `used` is as for
+    /// [`Self::borrowing`].
     pub fn agreement(&self, circumstances: Circumstances, used: &mut Vec<usize>) -> Agreement {
         let (references, tables) = (&self.analysis.references, self.analysis.tables());
         let chosen = || tables.iter().filter(|it| restriction::chooses_rows(it));
@@ -100,7 +101,7 @@ impl<'a> Execution<'a> {
         }
     }
 
-    /// `None` unless the condition by which each table borrows is all that determines its rows.
+    /// Builds the restricted statement; `None` unless each table's rows are determined only by its borrowing condition.
     fn restricted(&self, used: &mut Vec<usize>) -> Option<Agreement> {
         let Analysis { text, references, is_cursor, .. } = self.analysis;
         let tokens = Tokens::of(text).ok().filter(|_| !is_cursor)?;
@@ -182,7 +183,7 @@ impl<'a> Execution<'a> {
         }
     }
 
-    /// The statement's query for jobs if it borrows rows of their table, with its table and its number of rows.
+    /// The statement's job queue query, with its table and row count, if the statement borrows rows of that table.
     fn queue(&self) -> Option<(&'a Reference, Queue, i64)> {
         let Analysis { references, text, is_cursor, .. } = self.analysis;
         let ([locking], [_]) = (&references.locking[..], &references.limits[..]) else {
@@ -294,7 +295,7 @@ impl<'a> Execution<'a> {
         })
     }
 
-    /// The query that combines branches names their tables to obtain the types of the columns.
+    /// Adds the tables of pushed-down queries, which the combining query names to obtain the types of the columns.
     fn add_pushed_down(&self, part: &'a Analysis, tables: &mut BTreeSet<&'a str>) {
         if self.pushdown(part).is_some() {
             tables.extend(part.references.all.iter().map(Reference::qualified));
@@ -310,8 +311,8 @@ impl<'a> Execution<'a> {
         self.analysis.shards(reference, self.parameters).without(self.stored)
     }
 
-    /// Whether a function replaces the reference. With a plan, that applies to all reads of a table or to none, so that
-    /// the guard rejects any that remains.
+    /// Whether a function replaces the reference. With a plan, either all reads of a table are replaced or none, so
+    /// that the guard rejects any read that remains.
     fn is_collected(&self, reference: &Reference) -> bool {
         let is_read = |it: &Reference| it.access == Access::Read && !it.is_fixed;
         let lacks_rows = |it: &Reference| {
@@ -429,7 +430,7 @@ impl<'a> Execution<'a> {
     }
 }
 
-/// Of overlapping edits, the first and longest applies.
+/// Applies the edits to a text. Of overlapping edits, the first and longest applies.
 fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     edits.sort_by_key(|(range, _)| (range.start, !range.is_empty(), std::cmp::Reverse(range.end)));
     let (mut sql, mut done) = (String::new(), 0);
@@ -442,7 +443,8 @@ fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     sql + &text[done..]
 }
 
-/// The insertion of a copy waits for another transaction's copy of the row. A timeout has the SQLSTATE of NOWAIT.
+/// Wraps the borrowing expressions in a short lock timeout, because inserting a copy of a row waits for another
+/// transaction's copy. A timeout has the same SQLSTATE as NOWAIT.
 fn without_waiting(borrowing: &str) -> String {
     format!(
         ", pg_catalog.set_config('synapsedb.saved_lock_timeout', pg_catalog.current_setting('lock_timeout'), true), \

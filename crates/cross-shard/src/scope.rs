@@ -20,7 +20,7 @@ use crate::tokens::{Edit, Tokens};
 pub(crate) struct Item<'a> {
     pub(crate) kind: &'a str,
     pub(crate) fields: &'a Value,
-    /// Empty if it is unknown.
+    /// The item's alias; empty if it is unknown.
     pub(crate) alias: &'a str,
     /// Present for a partially stored table whose columns have their own names.
     pub(crate) table: Option<&'a Table>,
@@ -51,7 +51,7 @@ pub(crate) struct Scope<'a> {
 }
 
 impl Item<'_> {
-    /// Whether this schema can qualify its columns. Other columns belong to an enclosing query.
+    /// Whether this schema name can qualify the item's columns. If not, the column belongs to an enclosing query.
     fn has_schema(&self, schema: &str) -> bool {
         let is_in_schema = |table: &Table| {
             [schema.to_owned(), quote::ident(schema)]
@@ -64,7 +64,7 @@ impl Item<'_> {
 }
 
 impl<'a> Scope<'a> {
-    /// `from` has nodes, or the bare fields of a `RangeVar`.
+    /// Builds the scope of a query level. `from` contains parse nodes, or the bare fields of a `RangeVar`.
     pub(crate) fn new(
         known: Names<'a>,
         from: &[&'a Value],

@@ -1,5 +1,5 @@
-//! Finds the system columns that a query uses of a table. Collected rows have none, so that the name could denote the
-//! column of an enclosing query, and borrowed rows have those of their temporary copies.
+//! Finds a query's uses of a table's system columns. Collected rows have no system columns, so the name could denote
+//! the column of an enclosing query, and borrowed rows have the system columns of their temporary copies.
 
 use serde_json::Value;
 use synapsedb_pg::sql::tree::{self, fields, list, names, open, text};

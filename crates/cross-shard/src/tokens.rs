@@ -1,4 +1,4 @@
-//! The extents of the parts of a statement, of which a parse tree has only the starts.
+//! Finds the extents of the parts of a statement. A parse tree records only where each part starts.
 
 use std::ops::Range;
 
@@ -43,7 +43,7 @@ impl<'a> Tokens<'a> {
         &self.text[self.start(tokens.start)..self.end(tokens.end - 1)]
     }
 
-    /// The tokens within the innermost parentheses around this one, or all.
+    /// The tokens within the innermost parentheses around this token, or all tokens if there are no such parentheses.
     pub(crate) fn enclosing(&self, at: usize) -> Range<usize> {
         let opening = (0..at).rfind(|before| self.is(*before, "(") && self.closing(*before) > at);
         opening.map_or(0..self.len(), |opening| opening + 1..self.closing(opening))

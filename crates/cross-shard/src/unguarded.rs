@@ -1,4 +1,4 @@
-//! Checks by their text the requests that no permit precedes, and the statements that bypass the guard.
+//! Checks the text of requests that are not preceded by a permit, and of statements that bypass the guard.
 
 use synapsedb_core::shard::schema::{Need, Schema, Use};
 use synapsedb_pg::quote;
@@ -95,7 +95,8 @@ pub fn preceding_check(
     }
 }
 
-/// A replication connection cannot reach other nodes. Its own commands are not valid SQL.
+/// Checks a statement of a replication connection, which cannot reach other nodes. Replication commands are not valid
+/// SQL.
 ///
 /// # Errors
 /// The request could see only some rows.
@@ -107,7 +108,7 @@ pub fn check_replication(schema: &Schema, statement: &[u8]) -> Result<(), Refusa
     }
 }
 
-/// A FunctionCall has only the OID of its function, which must be a built-in one.
+/// Checks that a FunctionCall message calls a built-in function. The message identifies the function only by its OID.
 ///
 /// # Errors
 /// The request could see only some rows.

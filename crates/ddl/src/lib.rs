@@ -12,7 +12,7 @@ use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
 /// The prefix of the messages that carry DDL in the spool.
 pub const PREFIX: &str = "synapsedb.ddl";
 
-/// A longer query string is parsed on a blocking thread, because delayed heartbeats would cause a failover.
+/// The size above which a query string is parsed on a blocking thread, because delayed heartbeats cause a failover.
 const LONG_BYTES: usize = 10_000;
 
 /// A DDL payload as a message of the spool: a transactional logical message of pgoutput, as if it had been emitted.
@@ -27,7 +27,7 @@ pub struct Ddl {
     pub tag: String,
     /// The statement, or equivalent statements. In the older format without `settings`, the client's query string.
     pub query: String,
-    /// Which of the statements with this tag in `query` it is, from 1; only without `settings`.
+    /// The statement's position among those with this tag in `query`, counted from 1; used only without `settings`.
     pub ordinal: usize,
     /// Whether `query` is exactly the statement.
     pub whole: bool,
@@ -37,15 +37,15 @@ pub struct Ddl {
     /// send them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fills: Vec<(String, String)>,
-    /// The role that ran it.
+    /// The role that ran the statement.
     pub role: String,
     /// The statement's `search_path`.
     pub search_path: String,
-    /// The settings that affect its meaning.
+    /// The settings that affect the statement's meaning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<BTreeMap<String, String>>,
-    /// Further settings of the user's session. Earlier releases ignore them, and must: they would set them as a
-    /// superuser.
+    /// Further settings of the user's session. Earlier releases ignore them, which is necessary because those releases
+    /// would apply them as a superuser.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub session: BTreeMap<String, String>,
     /// The index of a statement that ran with `CONCURRENTLY`, for `synapsedb.run_concurrent_ddl()`.
@@ -175,7 +175,7 @@ impl SentTexts {
             match self.last.get_or_insert_with(parse).find(&ddl.tag, place) {
                 Ok(Some(found)) => ddl.query = found,
                 Ok(None) => return Ok(None),
-                // The peers keep it in quarantine, with the reason.
+                // The peers quarantine the statement, and record the reason.
                 Err(_) => ddl.settings = None,
             }
             if query_of.is_none() {
@@ -295,7 +295,7 @@ impl ParsedQuery {
         if statement.temporary {
             return Ok(None);
         }
-        // Outside of a transaction it could not be applied exactly once.
+        // Outside of a transaction, the statement could not be applied exactly once.
         Ok(Some(sql::without_concurrently(&statement.text)))
     }
 }

@@ -14,7 +14,7 @@ use crate::agent::{Agent, CALL_TIMEOUT};
 const ABORT: &str = "deadlock.abort";
 const EXPECT: &str = "deadlock.expect";
 
-/// Allows for two calls to all agents and two queries.
+/// The timeout of an abort, which allows for two calls to all agents and two queries.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the victim's node.
@@ -44,7 +44,7 @@ pub(crate) fn serve(agent: &Arc<Agent>) {
     });
 }
 
-/// Returns false if the victim is a session that no longer waits.
+/// Aborts a victim on its node. Returns false if the victim is a session that no longer waits.
 ///
 /// # Errors
 /// The victim's agent or server does not respond. The victim may still be aborted.

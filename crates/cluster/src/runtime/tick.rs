@@ -33,7 +33,7 @@ pub fn after(now: Instant, pause: Duration) -> Instant {
     if over < STEP / 2 { due - over } else { due + (STEP - over) }
 }
 
-/// Agents on the same host must not all wake up simultaneously.
+/// This process's offset of the wake-up times, so that the agents on a host do not all wake up simultaneously.
 fn phase() -> Duration {
     Duration::from_millis(u64::from(std::process::id()) * 17 % STEP.as_millis() as u64)
 }

@@ -38,7 +38,7 @@ pub struct Wait {
 }
 
 impl Timeout {
-    /// The timeout that the user has specified is total, and the default applies only to a stall.
+    /// A total timeout if the user has specified `seconds`; otherwise a stall timeout of `default`.
     pub fn explicit_or(seconds: Option<u64>, default: Duration) -> Self {
         seconds.map_or(Self::Stall(default), |seconds| Self::Total(Duration::from_secs(seconds)))
     }
@@ -133,7 +133,7 @@ impl Wait {
         }
     }
 
-    /// Polls read `/proc`, so long waits poll less often.
+    /// The time until the next poll. Each poll reads `/proc`, so long waits poll less often.
     fn poll_interval(&self) -> Duration {
         (self.started.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }

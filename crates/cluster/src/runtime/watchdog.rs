@@ -21,7 +21,8 @@ use crate::runtime::tick;
 /// The file in a node's directory with the PID of an agent that is stopped only to be replaced.
 pub const EXCHANGED: &str = "agent.exchanged";
 const MADE_WAY: u8 = b'!';
-/// The value of [`WATCHED`] under a supervisor that understands [`MADE_WAY`]. An older one waits for the process.
+/// The value of [`WATCHED`] under a supervisor that understands [`MADE_WAY`]. An older supervisor waits for the process
+/// to exit.
 const WITH_SUCCESSION: &str = "2";
 /// Set for an agent that a supervisor monitors.
 const WATCHED: &str = "SYNAPSEDB_WATCHED";
@@ -56,7 +57,7 @@ impl Watchdog {
         Ok(Self(tokio::net::UnixStream::from_std(ours)?))
     }
 
-    /// Never returns for an agent of a version that sends nothing.
+    /// Waits until the agent freezes or starts a handover. Never returns if the agent's version sends no heartbeats.
     pub async fn watch(mut self, agent: Process) -> AgentEvent {
         let (mut missed, mut signs) = (None, [0; 1024]);
         while missed < Some(MISSED_MAX)
@@ -83,7 +84,8 @@ pub fn is_exchanged(node_dir: &Path) -> bool {
             .is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
 }
 
-/// Asks the supervisor to start the next agent. A supervisor that only adopted this agent detects the vacancy itself.
+/// Requests that the supervisor start the next agent. A supervisor that only adopted this agent detects the handover
+/// without this request.
 pub fn make_way() {
     let _ = send(std::io::stdin(), &[MADE_WAY], SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
 }

@@ -143,8 +143,8 @@ pub fn create_ca(directory: &Path, cluster_name: &str, cluster_id: Uuid) -> Resu
     write_atomic(&key_file, key.serialize_pem().as_bytes(), PRIVATE)
 }
 
-/// Checks a directory that the operator has chosen for [`create_ca`], which takes files without a CA key for the
-/// remains of an interrupted call.
+/// Checks that a directory that the operator has chosen for [`create_ca`] is unused. That function treats files without
+/// a CA key as left over from an interrupted call, and replaces them.
 ///
 /// # Errors
 /// A trust file or a gossip key would be replaced.
@@ -187,7 +187,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From now on, for the given number of days.
+    /// A period that starts now and lasts for the given number of days.
     pub fn days(days: u32) -> Self {
         let now = OffsetDateTime::now_utc();
         Self { not_before: now - BACKDATE, not_after: now + Duration::days(i64::from(days)) }

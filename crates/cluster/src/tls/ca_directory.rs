@@ -63,7 +63,7 @@ impl CaDirectory {
         })
     }
 
-    /// Checks that a key from another member can be stored without replacing one that only this host has.
+    /// Checks that a key from another member can be stored without replacing a key that only this host has.
     ///
     /// # Errors
     /// The directory has a key that is not shared.

@@ -71,12 +71,12 @@ impl Certificate {
         hex::encode(digest(&SHA256, &self.der))
     }
 
-    /// The whole days until it expires; not positive once it has expired.
+    /// The number of full days until the certificate expires; not positive once it has expired.
     pub fn days_left(&self) -> i64 {
         (self.parsed().validity().not_after.to_datetime() - OffsetDateTime::now_utc()).whole_days()
     }
 
-    /// Whether the key of `ca` has signed it.
+    /// Whether the key of `ca` has signed this certificate.
     pub fn is_issued_by(&self, ca: &Self) -> bool {
         self.parsed().verify_signature(Some(ca.parsed().public_key())).is_ok()
     }

@@ -150,14 +150,14 @@ impl GossipCipher {
     }
 }
 
-/// A fresh key as text: hexadecimal digits and a line end.
+/// Generates a key in text form: hexadecimal digits and a newline.
 pub(super) fn generate_key() -> Result<String> {
     let mut key = [0; KEY_BYTES];
     SystemRandom::new().fill(&mut key).ok().context("could not generate random numbers")?;
     Ok(hex::encode(key) + "\n")
 }
 
-/// Reads what [`generate_key`] wrote.
+/// Parses a key in the format of [`generate_key`].
 pub(super) fn parse_key(text: &[u8]) -> Result<[u8; KEY_BYTES]> {
     let digits = text.trim_ascii();
     ensure!(digits.len() == 2 * KEY_BYTES, "the key has {} characters", digits.len());

@@ -100,7 +100,7 @@ impl Config {
 #[derive(Clone)]
 pub struct Handle {
     cluster_id: Uuid,
-    /// Changes with the files.
+    /// The current TLS configuration, which is replaced when the files are reloaded.
     current: Arc<ArcSwap<TlsState>>,
     authorities: Arc<ArcSwap<RootCertStore>>,
     source: Arc<Source>,
@@ -125,7 +125,7 @@ struct TlsState {
     authorities: Arc<RootCertStore>,
     certificate: CertificateDer<'static>,
     expires_at: SystemTime,
-    /// Whether other agents accept the certificate from a client. A single node works without that.
+    /// Whether other agents accept the certificate for client authentication. A single node does not need that.
     permits_client_auth: bool,
 }
 

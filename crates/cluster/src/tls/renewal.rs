@@ -14,7 +14,7 @@ use crate::os::files::write_atomic;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A certificate is renewed when it has fewer days left.
+/// A certificate is renewed when it expires in fewer than this many days.
 const RENEWAL_DAYS: i64 = 30;
 /// The minimum validity of a reissued certificate.
 const VALID_DAYS: u32 = 365;
@@ -95,7 +95,8 @@ async fn run(handle: Handle, directory: CaDirectory, loaded: Contents) {
     }
 }
 
-/// A failed reload is repeated at every check, but logged only once for the same contents.
+/// Reloads the files if they have changed. A failed reload is retried at every check, but logged only once for the same
+/// contents.
 fn reload_if_changed(handle: &Handle, seen: SeenFiles) -> SeenFiles {
     let current = contents(&handle.source.config);
     if current != seen.loaded {
@@ -126,7 +127,7 @@ fn renew_if_due(config: &Config, directory: &CaDirectory) {
     }
 }
 
-/// Retains the key, the names and any intermediate certificates.
+/// Reissues the node certificate, retaining the key, the names and any intermediate certificates.
 fn reissue(config: &Config, directory: &CaDirectory, host: Option<&str>) -> Result<()> {
     let _lock = directory.lock()?;
     let authority = directory.issuer_of(&config.certificate)?;

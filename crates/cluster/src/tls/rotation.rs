@@ -62,7 +62,8 @@ pub(super) fn recover_key(config: &Config, directory: &CaDirectory) -> Result<()
     remove(&staged)
 }
 
-/// The key is replaced too, because the host that generated it might be the reason for the rotation.
+/// Issues a node certificate from the new CA. The key is replaced too, because the host that generated the key might be
+/// the reason for the rotation.
 fn replace_key_and_certificate(config: &Config, new: &Authority) -> Result<()> {
     let key = KeyPair::generate().context("could not generate the node's key")?;
     let names = Certificate::read(&config.certificate)?.names();

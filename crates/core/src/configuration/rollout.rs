@@ -35,7 +35,7 @@ impl Rollout {
         settings
     }
 
-    /// The keys with whose usable values the node has not run yet.
+    /// The keys whose usable values have not yet been in effect on the node.
     pub fn untested(&self, desired: &Settings) -> BTreeSet<String> {
         differing(&self.usable(desired), &self.in_effect)
     }

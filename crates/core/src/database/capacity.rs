@@ -20,7 +20,7 @@ pub struct Limit {
     pub used: usize,
     /// The budget of one database.
     pub needed: usize,
-    /// Whether a suspended database needs it too.
+    /// Whether a suspended database also counts against the limit.
     pub is_permanent: bool,
 }
 

@@ -7,7 +7,7 @@ use super::reconcile::lacks;
 use crate::ids::NodeId;
 use crate::version::VersionVector;
 
-/// Beyond this number, the two oldest samples are merged, which can only overstate a lag.
+/// The maximum number of samples. Beyond it, the two oldest samples are merged, which can only overstate a lag.
 const SAMPLES_MAX: usize = 1024;
 
 /// The lag of each node, in milliseconds.
@@ -35,7 +35,8 @@ impl Baseline {
         self.applied.contains_key(&node)
     }
 
-    /// Whether a node may lack one of the transactions. A node is thus stale before it returns.
+    /// Whether a node may lack one of the baseline's transactions. A node that is down thus counts as stale even before
+    /// it returns.
     pub fn is_stale(&self, node: NodeId, members: &[NodeId]) -> bool {
         let origins = members.iter().copied().filter(|origin| *origin != node);
         self.positions.as_ref().is_some_and(|positions| {

@@ -41,22 +41,23 @@ pub enum Step {
     Adopt,
     /// Add the database to the cluster state.
     Register,
-    /// Stop replicating it, because another node has registered its name first.
+    /// Stop replicating the database, because another node has registered its name first.
     Disown,
-    /// Create it here.
+    /// Create the database on this node.
     Create,
     /// Record a local drop in the cluster state.
     PublishDrop,
     /// Record a local rename in the cluster state.
     PublishName,
-    /// Drop it here, with its spools and origins.
+    /// Drop the database on this node, with its spools and origins.
     Drop,
-    /// Rename it here.
+    /// Rename the database on this node.
     Rename(String),
 }
 
 /// The next step for one database, or `None` if the node agrees with the cluster. `is_here` returns whether another
-/// database has been set up under its name on this node, in which case it has been dropped or renamed here since.
+/// database that is registered under the same name has been set up on this node. If so, that other database has since
+/// been dropped or renamed here.
 pub fn next_step(
     id: DatabaseId,
     local: Option<&LocalDatabase>,
@@ -92,8 +93,8 @@ pub fn lacks(
     origins.any(|origin| applied.get(origin) < target.get(origin))
 }
 
-/// The positions at which a database can be suspended: every node has applied what any has received of `members`.
-/// `nodes` has the received and the applied positions of each running node.
+/// The positions at which a database can be suspended, if every node has applied all transactions of `members` that any
+/// node has received. `nodes` has the received and the applied positions of each running node.
 pub fn common_positions(
     nodes: &BTreeMap<NodeId, (VersionVector, VersionVector)>,
     members: &[NodeId],

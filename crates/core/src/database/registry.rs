@@ -66,11 +66,13 @@ pub struct Database {
     pub name: String,
     /// The clauses of `CREATE DATABASE` that set its encoding and locale.
     pub options: String,
-    /// Present while no node needs to run its replication: what the running nodes had applied at that time.
+    /// Present while replication of the database is suspended: the positions that the running nodes had applied at the
+    /// time of the suspension.
     pub suspended: Option<VersionVector>,
     /// The database's terms. The primary's terms begin and end together in all databases.
     pub terms: Terms,
-    /// The owners of its shards. It is not suspended while there is another owner than the primary.
+    /// The owners of the database's shards. The database is not suspended while a node other than the primary is an
+    /// owner.
     #[serde(default, skip_serializing_if = "ShardMap::is_unused")]
     pub shards: ShardMap,
     /// The database's DDL lock.
@@ -84,7 +86,7 @@ pub struct Database {
 pub struct Databases {
     /// The existing databases.
     pub existing: BTreeMap<DatabaseId, Database>,
-    /// A node drops a database only if it is listed here, never because it is unknown.
+    /// The dropped databases. A node drops a database only if it is listed here, never because it is unknown.
     pub dropped: BTreeSet<DatabaseId>,
 }
 
@@ -98,17 +100,17 @@ pub enum Change {
         /// See [`Database::options`].
         options: String,
     },
-    /// Renames it, unless the name is taken.
+    /// Renames the database, unless the name is taken.
     Rename(String),
-    /// Drops it.
+    /// Drops the database.
     Drop,
-    /// Has all nodes run its replication.
+    /// Resumes replication of the database on all nodes.
     Resume,
-    /// Lets them stop at these positions.
+    /// Allows the nodes to suspend replication of the database at these positions.
     Suspend(VersionVector),
     /// Sets [`Database::sequence_primary`].
     TakeOverSequences(NodeId),
-    /// Applies a command to its terms, its DDL lock or its shard map.
+    /// Applies a command to the database's terms, DDL lock or shard map.
     Command(Box<Command>),
 }
 
@@ -179,7 +181,8 @@ impl ClusterState {
                 .is_some_and(|database| database.sequence_primary != self.primary)
     }
 
-    /// Prunes a term of the main database. Without an open term there, no other database keeps one.
+    /// Prunes a term of the main database. If that leaves no open term there, the open terms of the other databases are
+    /// pruned too.
     pub(crate) fn prune_term(&mut self, id: Epoch, end: Option<Lsn>) -> bool {
         let is_pruned = self.terms.prune(id, end);
         if is_pruned && !self.terms.has_open() {
@@ -192,7 +195,7 @@ impl ClusterState {
         is_pruned
     }
 
-    /// Returns whether the state has changed.
+    /// Applies a change to an additional database, and returns whether the state has changed.
     pub(crate) fn change_database(&mut self, id: DatabaseId, change: &Change) -> bool {
         let before = self.databases.existing.get(&id).cloned();
         let is_free = |name: &str| {

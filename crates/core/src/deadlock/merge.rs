@@ -122,7 +122,8 @@ impl<'a> Server<'a> {
         waits
     }
 
-    /// A vote aborts a younger prepared rival (wound-wait), and is cancelled once its own transaction is decided.
+    /// Whether a wait ends without a deadlock victim. A vote aborts a younger conflicting transaction that is prepared
+    /// (wound-wait), and is cancelled once its own transaction is decided.
     fn ends_without_victim(&self, waiter: &Vertex, blocker: &Vertex) -> bool {
         let Vertex::Vote { gid, .. } = waiter else { return false };
         let is_voting = |rival: &Gid| {
@@ -210,8 +211,8 @@ impl<'a> Server<'a> {
     }
 }
 
-/// Gives a transaction and its lock sessions one vertex. It is that of the backend that can wait: the running lock
-/// session, or else the transaction's own.
+/// Merges a transaction and its lock sessions into the vertex of the one backend that can wait: the running lock
+/// session, or else the transaction's own backend.
 fn join_lock_sessions(
     reports: &BTreeMap<NodeId, Report>,
     servers: &mut BTreeMap<NodeId, Server<'_>>,

@@ -51,7 +51,7 @@ impl Victim {
         }
     }
 
-    /// A global transaction is as old as its commit request, as in wound-wait.
+    /// The victim's start time. For a global transaction, this is the time of the commit request, as in wound-wait.
     fn start(&self) -> Timestamp {
         match self {
             Self::Session { transaction_start, .. } => *transaction_start,
@@ -134,7 +134,7 @@ impl Graph {
     }
 }
 
-/// Lets every vertex finish that can, including `aborted`, and returns the others.
+/// Removes every vertex that can finish, including `aborted`, and returns the remaining vertices.
 fn reduce<'a>(
     waits: impl Iterator<Item = &'a Wait>,
     aborted: Option<&Vertex>,

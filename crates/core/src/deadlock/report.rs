@@ -84,7 +84,7 @@ pub enum BackendWait {
 pub struct DdlWait {
     /// Whether the DDL waits for other nodes' writes to drain, rather than for the global DDL lock.
     pub is_drain: bool,
-    /// All of these must finish first.
+    /// The blockers, all of which must finish before the DDL can continue.
     pub blockers: BTreeSet<DdlBlocker>,
 }
 

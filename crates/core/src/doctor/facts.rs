@@ -97,7 +97,7 @@ pub struct ServerFacts {
     pub default_password_role: Option<String>,
     /// Whether a rule of `pg_hba.conf` admits remote clients without authentication.
     pub trusts_network: bool,
-    /// Agents of earlier releases do not report these ages.
+    /// The transaction ID ages. Agents of earlier releases do not report them.
     pub xid_ages: XidAges,
 }
 
@@ -117,7 +117,7 @@ pub struct XidAges {
     pub freeze_max_age: i64,
 }
 
-/// The backups as one node sees them.
+/// The backup status that one node reports.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupFacts {

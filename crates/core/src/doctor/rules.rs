@@ -13,9 +13,9 @@ const MEMORY_MIN_MB: u64 = 3_600;
 const SPARE_CONNECTIONS: u64 = 40;
 /// The files that an agent of an earlier release needs in addition to its clients' connections.
 const SPARE_FILES: u64 = 1_024;
-/// PostgreSQL refuses to write at a transaction ID age of about 2.1 billion.
+/// The transaction ID age that is critical. PostgreSQL refuses to write at an age of about 2.1 billion.
 const XID_AGE_CRITICAL: i64 = 1_500_000_000;
-/// Distributing a new CA to all clients can take months.
+/// How many days before the CA expires a warning is reported. Distributing a new CA to all clients can take months.
 const CA_WARNING_DAYS: i64 = 180;
 const CA_CRITICAL_DAYS: i64 = 30;
 

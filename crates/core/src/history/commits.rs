@@ -29,7 +29,7 @@ struct Chunk {
 }
 
 impl Chunk {
-    /// The commits with these numbers, as far as the chunk has them.
+    /// The commits with these numbers that the chunk contains.
     fn read(&self, numbers: &Range<usize>) -> Vec<(usize, Commit)> {
         let numbers = numbers.start.max(self.numbers.start)..numbers.end.min(self.numbers.end);
         let mut bytes = vec![0; numbers.len() * COMMIT_BYTES];
@@ -53,7 +53,7 @@ pub(crate) struct Commits {
     retry_at: usize,
     /// The latest time of a commit in memory, or of one that was pruned from there.
     newest: Option<Timestamp>,
-    /// No commit in memory is more than this many microseconds older than one before it.
+    /// No commit in memory is more than this many microseconds older than a commit that precedes it.
     disorder: i64,
 }
 
@@ -89,7 +89,7 @@ impl Commits {
         self.get(index).filter(|commit| commit.lsn == lsn).map(|commit| (index, commit))
     }
 
-    /// The commits with these indexes, as far as they exist.
+    /// The existing commits with these indexes.
     pub(crate) fn range(&self, indexes: Range<usize>) -> impl DoubleEndedIterator<Item = Commit> {
         self.select(indexes, |_| true).map(|(_, commit)| commit)
     }
@@ -103,7 +103,7 @@ impl Commits {
         self.between_from(0, earliest, latest)
     }
 
-    /// The same among the commits from the index `first` on.
+    /// Like `between`, but only among the commits from the index `first` on.
     pub(super) fn between_from(
         &self,
         first: usize,
@@ -119,7 +119,8 @@ impl Commits {
         candidates.filter(move |(_, commit)| (earliest..=latest).contains(&commit.time))
     }
 
-    /// An index in memory where `is_early` changes from true to false. Unlike `partition_point`, this allows several.
+    /// An index in memory where `is_early` changes from true to false. Unlike `partition_point`, this function allows
+    /// the predicate to change several times.
     fn bisect(&self, is_early: impl Fn(Timestamp) -> bool) -> usize {
         let (mut low, mut high) = (0, self.latest.len());
         while low < high {

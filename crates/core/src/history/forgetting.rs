@@ -89,7 +89,7 @@ impl History {
         self.inserters.retain(|(_, origin), last| *last > stable.get(*origin));
         self.tombstones.prune(stable);
         self.claims.prune(stable);
-        // While a policy changes, not all writes to a row count, so they are only pruned together.
+        // While a policy changes, not all writes to a row count, so a row's writes are only pruned all together.
         let nothing = VersionVector::new();
         let applied = if self.policies.is_empty() { &self.applied } else { &nothing };
         self.writes.prune((stable, applied), max, self.overflow.as_ref())

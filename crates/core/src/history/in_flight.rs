@@ -9,12 +9,12 @@ use crate::lsn::Lsn;
 use crate::version::{RowVersion, VersionVector};
 
 impl History {
-    /// The apply worker of `origin` is about to check its transaction at `lsn`.
+    /// Records that the apply worker of `origin` is about to check its transaction at `lsn`.
     pub fn start_apply(&mut self, origin: NodeId, lsn: Lsn) {
         self.started.advance(origin, lsn);
     }
 
-    /// The uncommitted transactions of `origin` were rolled back, and will be checked again.
+    /// Records that the uncommitted transactions of `origin` were rolled back, and will be checked again.
     pub fn abort_apply(&mut self, origin: NodeId) {
         self.started.remove(origin);
     }
@@ -24,7 +24,7 @@ impl History {
         through.iter().any(|(origin, lsn)| lsn.min(self.started.get(origin)) > applied.get(origin))
     }
 
-    /// A remote transaction inserts into the table.
+    /// Records that a remote transaction inserts into the table.
     pub fn inserts_into(&mut self, table: Digest, version: RowVersion) {
         let last = self.inserters.entry((table, version.origin)).or_default();
         *last = version.lsn.max(*last);

@@ -8,7 +8,7 @@ use crate::policy::{Change, Epochs, PolicyDecision, TablePolicy, Write};
 use crate::version::VersionVector;
 
 impl History {
-    /// The policy of a table was changed.
+    /// Records a change of a table's policy.
     pub fn policy_changed(&mut self, table: Digest, change: Change) {
         self.policies.entry(table).or_default().changed(change);
     }
@@ -18,7 +18,7 @@ impl History {
         self.policies.contains_key(&table)
     }
 
-    /// The commit of `publisher` at `lsn` is a copy of a global transaction that ran on the node `ran_on`.
+    /// Records that the commit of `publisher` at `lsn` is a copy of a global transaction that ran on the node `ran_on`.
     pub fn published(&mut self, publisher: NodeId, lsn: Lsn, ran_on: NodeId) {
         if publisher != ran_on {
             self.ran_on.insert((publisher, lsn), ran_on);

@@ -164,7 +164,7 @@ pub(super) fn merged(runs: &[Run], others: Vec<Record>) -> impl Iterator<Item = 
     })
 }
 
-/// Runs that are due to become one, so that a lookup has fewer runs to search. The work needs no access to the history.
+/// Runs that are due to be merged, so that a lookup has fewer runs to search. Merging needs no access to the history.
 #[derive(Debug)]
 pub struct Merge {
     pub(super) inputs: Vec<Run>,

@@ -21,7 +21,7 @@ pub trait Extent: Debug + Send + Sync {
     fn read(&self, offset: u64, buffer: &mut [u8]);
 }
 
-/// When the history moves entries out of memory, and where to.
+/// The memory limit of the history, and the storage for the entries that exceed it.
 #[derive(Clone, Debug)]
 pub struct Overflow {
     /// Receives the entries.

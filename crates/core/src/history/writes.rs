@@ -18,7 +18,7 @@ pub(super) struct Truncate {
 }
 
 impl Truncate {
-    /// The positions up to which it removed the rows of other transactions.
+    /// The positions up to which the truncate removed the rows of other transactions.
     fn removed(&self) -> VersionVector {
         let mut removed = self.vector.clone();
         removed.remove(self.version.origin);
@@ -26,7 +26,7 @@ impl Truncate {
         removed
     }
 
-    /// Whether every future transaction has seen it.
+    /// Whether every future transaction has seen the truncate.
     pub(super) fn is_stable(&self, stable: &VersionVector) -> bool {
         self.version.lsn <= stable.get(self.version.origin)
     }
@@ -57,7 +57,7 @@ impl KnownWrite {
         Self { version, vector, effect, changed, settled: true, truncated: false }
     }
 
-    /// The position up to which it covers the writes of an origin.
+    /// The position up to which this write covers the writes of an origin.
     fn seen_through(&self, origin: NodeId) -> Lsn {
         if origin == self.version.origin { self.version.lsn } else { self.vector.get(origin) }
     }
@@ -93,7 +93,7 @@ impl History {
         }
     }
 
-    /// Whether another write to the row was resolved without this write, which had not seen it.
+    /// Whether the row has a write that `writer` had not seen and that has already been resolved without `writer`.
     pub fn missed(&self, row: Digest, writer: &Writer<'_>) -> bool {
         self.writes_unseen(row, writer).iter().any(|known| known.settled)
     }

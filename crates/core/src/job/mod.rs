@@ -57,18 +57,18 @@ pub struct Definition {
 pub struct Step {
     /// A short description.
     pub name: String,
-    /// Where it runs.
+    /// Where the step runs.
     pub placement: Placement,
 }
 
 /// Where a step runs, and what happens if that node is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// On any node, preferably the primary. The step moves to another node.
+    /// On any node, preferably the primary. If the node is lost, the step moves to another node.
     Any,
     /// On this node. The job waits for the node, and skips the step only if the node is removed.
     Node(NodeId),
-    /// On this node. The step is skipped.
+    /// On this node. If the node is lost, the step is skipped.
     NodeIfRunning(NodeId),
 }
 
@@ -97,9 +97,9 @@ pub enum Ending {
 /// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepResult {
-    /// How it ended.
+    /// How the step ended.
     pub ending: Ending,
-    /// The node to which it was last assigned.
+    /// The node to which the step was last assigned.
     pub node: Option<NodeId>,
     /// A human-readable description of the result.
     pub message: String,
@@ -169,9 +169,9 @@ pub struct Job {
     pub assignments: u32,
     /// The last checkpoint that a runner has saved.
     pub checkpoint: Option<String>,
-    /// When it was submitted.
+    /// When the job was submitted.
     pub submitted_at: Timestamp,
-    /// When it finished.
+    /// When the job finished.
     pub finished_at: Option<Timestamp>,
 }
 

@@ -29,7 +29,7 @@ impl Written {
     }
 }
 
-/// What a table does, and the definition of it.
+/// A table's conflict policy, and whether the table has delta columns.
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
     pub(super) policy: Policy,
@@ -66,7 +66,7 @@ fn covers(by: &Written, what: &Written) -> bool {
     by.write().covers(what.version)
 }
 
-/// The definition: what the row is when exactly these writes are known, earliest first.
+/// The expected row according to the policy's definition, when exactly these writes (earliest first) are known.
 pub(super) fn defined(rules: &Rules, known: &[&Written]) -> Row {
     let latest = *known.last()?;
     let covered = |write: &&Written| {
@@ -216,7 +216,8 @@ fn all_longer(rules: &Rules, histories: &[Vec<Written>]) -> Vec<Vec<Written>> {
     all
 }
 
-/// Every causally closed vector over a history, without the entry of `origin`, that has seen what its last write had.
+/// Every causally closed vector over a history, without the entry of `origin`, that covers the vector of that origin's
+/// last write.
 pub(super) fn vectors(history: &[Written], origin: NodeId) -> Vec<VersionVector> {
     let before = history.iter().rfind(|write| write.version.origin == origin);
     let mut vectors = vec![VersionVector::new()];

@@ -40,7 +40,7 @@ pub struct LocalState {
 pub enum ReservationKind {
     /// The end of the last run that the node has used.
     Run,
-    /// The value to which the sequence was set. It remains when the node moves on, for nodes that lag.
+    /// The value to which the sequence was set. It is retained for lagging nodes even after the node has advanced.
     Set,
     /// The last value that the node used in its own blocks before it took over a lower run.
     Suspended,
@@ -150,7 +150,7 @@ impl Allocation<'_> {
         self.local.is_distributed && self.layout.is_short()
     }
 
-    /// Gives up the rest of the former primary's run. Returns that rest, and how this node leaves it.
+    /// Releases the rest of the former primary's run. Returns that rest, and the plan that moves this node out of it.
     pub fn hand_over(&self) -> Option<(Run, Plan)> {
         let (layout, (low, high)) = (&self.layout, self.run());
         let next = layout
@@ -193,7 +193,7 @@ impl Allocation<'_> {
         Some(Plan { set: Some((run.0, false)), run, reservations, ..Plan::default() })
     }
 
-    /// The values at which the sequence may be when `plan` moves it. Clients keep drawing meanwhile.
+    /// The range in which the sequence may be when `plan` moves it, because clients keep calling `nextval()` meanwhile.
     pub fn expected(&self, plan: &Plan) -> Run {
         let (value, high) = (self.local.value, self.run().1);
         match plan.set {
@@ -210,7 +210,7 @@ impl Allocation<'_> {
         self.reservations.iter().filter(|other| other.node != self.cluster.me)
     }
 
-    /// Stays where a user has put the sequence, and makes the other nodes continue above.
+    /// Keeps the value to which a user has set the sequence, and makes the other nodes continue above that value.
     fn claim(&self) -> Plan {
         let run = self.run_from(self.local.value);
         let reservations = vec![
@@ -220,7 +220,7 @@ impl Allocation<'_> {
         Plan { run, reservations, ..Plan::default() }
     }
 
-    /// `ALTER SEQUENCE` has changed the blocks.
+    /// Adapts the run to the new blocks after `ALTER SEQUENCE` has changed them.
     fn adopt_layout(&self) -> Plan {
         let LocalState { value, is_called, .. } = self.local;
         if self.is_usable(self.layout.block_of(value)) {
@@ -252,7 +252,7 @@ impl Allocation<'_> {
         Plan { set: Some((next, false)), ..self.keep(self.run_from(next), false) }
     }
 
-    /// No value is left for this node, so `nextval()` must fail.
+    /// Moves the sequence to its end, so that `nextval()` fails when no value is left for this node.
     fn exhaust(&self) -> Plan {
         let end = self.layout.end();
         Plan { set: Some((end, true)), run: (end, end), ..Plan::default() }
@@ -289,7 +289,7 @@ impl Allocation<'_> {
         other.claimed && self.layout.is_past(other.upto, self.used())
     }
 
-    /// The value before the next one.
+    /// The value that precedes the next value to be generated.
     fn used(&self) -> i64 {
         if self.local.is_called { self.local.value } else { self.layout.before(self.local.value) }
     }
@@ -298,7 +298,7 @@ impl Allocation<'_> {
         self.local.run.unwrap_or_else(|| self.run_from(self.layout.definition.start))
     }
 
-    /// The value above which this node must be.
+    /// The value above which this node must continue.
     fn floor(&self, is_new_primary: bool) -> Option<i64> {
         // A client that creates and fills a table on another node than the primary expects 1, 2, 3.
         let keeps_first_block =

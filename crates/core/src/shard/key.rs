@@ -47,7 +47,7 @@ impl KeyType {
     }
 }
 
-/// Integers of all sizes hash alike, so the high half is folded into the low one.
+/// The shard of an integer. Equal integers of all sizes must hash alike, so the high half is folded into the low half.
 fn of_integer(value: i64) -> Shard {
     let high = (value >> 32) as u32;
     of_bytes(&(value as u32 ^ if value < 0 { !high } else { high }).to_le_bytes())

@@ -18,13 +18,13 @@ pub type Members = BTreeMap<NodeId, Incarnation>;
 /// One node's replica of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// A reseeded node has other rows.
+    /// The node's incarnation, which is recorded because a reseeded node has different rows.
     pub incarnation: Incarnation,
-    /// The shards that it should store.
+    /// The shards that the node should store.
     pub target: ShardSet,
-    /// The shards of which it has all rows.
+    /// The shards of which the node has all rows.
     pub stored: ShardSet,
-    /// The shards of which it may have rows.
+    /// The shards of which the node may have rows.
     pub present: ShardSet,
 }
 
@@ -52,7 +52,7 @@ pub enum Phase {
     Switching,
     /// The former replicas delete their rows.
     Cleaning,
-    /// Nothing.
+    /// No phase is pending.
     Complete,
 }
 
@@ -281,7 +281,7 @@ impl Planner<'_> {
     }
 }
 
-/// Chooses few of the nodes from which to read each of `shards` once. Of equal nodes, the last is preferred.
+/// Chooses a small set of nodes from which to read each of `shards` once. Of equal nodes, the last is preferred.
 ///
 /// # Errors
 /// The shards that no node has.

@@ -24,7 +24,7 @@ pub struct Schema {
     pub key_types: BTreeMap<String, Vec<KeyType>>,
     /// The sequences that alone keep a column unique, and their tables.
     pub serials: Vec<String>,
-    /// Whether the server rejects unplanned reads. That of release 0.3.0 does not, and lacks the following fields.
+    /// Whether the server rejects unplanned reads. A 0.3.0 server does not, and does not report the following fields.
     #[serde(default)]
     pub is_guarded: bool,
     /// The fully stored tables that reference a partially stored table.

@@ -24,7 +24,7 @@ pub enum Command {
         uuid: String,
         /// The incarnation of its data.
         incarnation: Incarnation,
-        /// Where it listens.
+        /// The node's listen addresses.
         addresses: Addresses,
         /// PostgreSQL's identifier of its data directory; empty when not yet known.
         system_identifier: String,
@@ -39,7 +39,7 @@ pub enum Command {
         uuid: String,
         /// The incarnation that the copy starts.
         incarnation: Incarnation,
-        /// Where it will listen.
+        /// The node's future listen addresses.
         addresses: Addresses,
     },
     /// A node is to be removed, and stops serving clients.
@@ -93,7 +93,7 @@ pub enum Command {
         epoch: Epoch,
         /// Where the previous primary's term ends in that node's stream.
         ends: BTreeMap<NodeId, Lsn>,
-        /// The same for each additional database.
+        /// Where that term ends in each additional database.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         databases: DatabasePositions,
     },

@@ -37,7 +37,8 @@ impl ClusterState {
         joining.map_or(Ok(()), |node| Err(Refusal::JoinInProgress { node }))
     }
 
-    /// Returns whether the ID was reserved. It is recorded as removed, because its token contains a valid certificate.
+    /// Releases a reserved ID, and returns whether it was reserved. The ID is recorded as removed, because its token
+    /// contains a valid certificate.
     pub(super) fn release(&mut self, node: NodeId) -> bool {
         if self.reservations.remove(&node).is_none() {
             return false;

@@ -154,7 +154,8 @@ impl Branch {
                 (Phase::Refused, Some(Effect::SendVote(Vote::No)))
             }
             (Event::Prepared, Phase::Idle) => (Phase::Prepared, None),
-            // A vote waits only for older rivals, so votes cannot deadlock. A committed transaction waits for no rival.
+            // A vote waits only for older conflicting transactions, so votes cannot deadlock. A committed transaction
+            // waits for no conflicting transaction.
             (Event::BlockedBy(rival), Phase::Voting) if context.gid.is_older_than(rival) => {
                 (self.0, Some(Effect::Propose(Command::Abort { gid: rival.clone() })))
             }

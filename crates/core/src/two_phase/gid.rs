@@ -19,7 +19,7 @@ const DATABASE_BYTES_MAX: usize = 63;
 /// The identifier of a global transaction. An older transaction sorts first.
 ///
 /// A router on any node can create a GID without contacting the origin and without a durable counter. Uniqueness does
-/// not depend on the clock: a wrong clock changes only which rival wins, or causes an abort.
+/// not depend on the clock: a wrong clock changes only which conflicting transaction wins, or causes an abort.
 ///
 /// The text form is `synapsedb1:<time>:<origin>:<id>:<database>`, and is shorter than PostgreSQL's limit of 200 bytes.
 /// The text must be quoted in SQL, because the database name can contain any character.

@@ -28,8 +28,9 @@ pub enum Vote {
 
 /// A part of the data that must accept a transaction: the whole database, or one shard.
 ///
-/// A node prepares a transaction once, and its vote counts for every participant that lists the node. Rivals exclude
-/// each other only if their quorums intersect, so concurrent transactions must use the same voters for the same data.
+/// A node prepares a transaction once, and its vote counts for every participant that lists the node. Conflicting
+/// transactions exclude each other only if their quorums intersect, so concurrent transactions must use the same voters
+/// for the same data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Participant {
     /// The nodes that can validate this part. A participant without voters never accepts a transaction.

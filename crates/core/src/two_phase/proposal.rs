@@ -22,7 +22,7 @@ pub struct Proposal {
 /// The cluster state under which the votes were collected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
-    /// The [`voters`]. The quorums of rivals intersect only if both used the same voters.
+    /// The [`voters`]. The quorums of two conflicting transactions intersect only if both used the same voters.
     pub voters: BTreeMap<NodeId, Incarnation>,
     /// If set, the transaction's origin must be the primary or a shard owner in this epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]

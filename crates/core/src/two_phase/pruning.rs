@@ -2,7 +2,8 @@
 //!
 //! * An abort is not needed by any member, because an expired transaction is rolled back.
 //! * A commit without substitutes has one copy. A member that has missed it rolls back its prepared transaction, and
-//!   applies the copy later. That member no longer blocks rivals, so a majority of the voters must have committed.
+//!   applies the copy later. That member no longer blocks conflicting transactions, so a majority of the voters must
+//!   have committed.
 //! * A commit with substitutes can have several copies, and a member skips a copy only until the decision is pruned.
 //!   Every member must therefore have committed the transaction and passed every copy.
 
@@ -35,7 +36,7 @@ pub struct Sweep {
 /// The pruning action for a decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pruning {
-    /// Keep it.
+    /// Keep the decision.
     Keep,
     /// Propose this command.
     Now(Command),

@@ -16,7 +16,7 @@ pub fn observe(world: &mut World, t: usize, is_committed: bool) -> Result<(), Vi
     require(first == is_committed, Violation::TwoOutcomes)
 }
 
-/// Holds in every state.
+/// Checks the invariants that must hold in every state.
 pub fn check_safety(model: &Model, world: &World) -> Result<(), Violation> {
     if model.scenario.updates_row && world.transactions.iter().all(|t| t.is_committed == Some(true))
     {
@@ -33,7 +33,8 @@ pub fn check_safety(model: &Model, world: &World) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Holds in every state in which nothing more is certain to happen, even if all messages in the network are lost.
+/// Checks the invariants that must hold in every state in which nothing more is certain to happen, even if all messages
+/// in the network are lost.
 pub fn check_progress(model: &Model, world: &World) -> Result<(), Violation> {
     let survivors = || world.nodes.iter().filter(|node| !node.is_lost);
     let is_busy = survivors().any(|node| node.prepared != 0 || node.statements != [None; 2])
@@ -48,7 +49,7 @@ pub fn check_progress(model: &Model, world: &World) -> Result<(), Violation> {
     let is_equal = survivors().all(|n| (n.heads, n.positions) == (first.heads, first.positions));
     require(is_equal, Violation::Diverged)?;
     if !model.scenario.lossy {
-        // A local update is a third rival, which can defeat both global transactions.
+        // A local update is a third conflicting transaction, which can defeat both global transactions.
         require(first.committed != 0, Violation::NoWinner)?;
     }
     if model.scenario.pruning {

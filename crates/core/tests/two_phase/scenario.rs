@@ -2,7 +2,7 @@
 
 use synapsedb_core::two_phase::Scope;
 
-/// The nodes. They are interchangeable, so the older transaction always runs on A, and its rival on A or B.
+/// The nodes. They are interchangeable, so the older transaction always runs on A, and the younger one on A or B.
 pub const A: usize = 0;
 pub const B: usize = 1;
 pub const C: usize = 2;
@@ -81,7 +81,7 @@ pub enum Rule {
     TerminateOldSessions,
 }
 
-/// Two rivals on different nodes, without faults.
+/// Two conflicting transactions on different nodes, without faults.
 pub const RIVALS: Scenario = Scenario {
     origins: &[A, B],
     scope: Scope::Majority,

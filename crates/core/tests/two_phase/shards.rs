@@ -19,7 +19,7 @@ fn change(state: &mut ClusterState, change: Change) {
     );
 }
 
-/// Returns how many shards have moved.
+/// Spreads the shards evenly over the nodes, and returns how many shards have moved.
 fn spread(state: &mut ClusterState, nodes: usize) -> usize {
     let (nodes, mut moved) = ((0..nodes).map(node_id).collect::<BTreeSet<_>>(), 0);
     while let Some(transfer) = balance::next_transfer(state, &nodes) {

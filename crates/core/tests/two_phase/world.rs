@@ -79,7 +79,7 @@ pub enum Statement {
     Rollback,
 }
 
-/// A transition. Where both occur, the node precedes the transaction.
+/// A state transition. In a variant that has both a node and a transaction, the node comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Prepare(usize),
@@ -103,7 +103,7 @@ pub enum Action {
     TimeOutCoordinator(usize),
     Prune(usize),
     Crash(usize),
-    /// A node is lost, and so many entries of its stream have reached another node.
+    /// A node is lost after this many entries of its stream have reached another node.
     Lose(usize, u8),
 }
 
@@ -112,7 +112,7 @@ pub enum Action {
 pub enum Violation {
     /// The log, the servers and the client do not all observe the same outcome.
     TwoOutcomes,
-    /// Two rivals have committed, and neither had read the other's update.
+    /// Two conflicting transactions have committed, and neither had read the other's update.
     LostUpdate,
     AppliedTwice,
     /// A write has not replaced a write that it had read, so a conflict policy could discard the later write.

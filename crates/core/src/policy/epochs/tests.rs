@@ -56,7 +56,7 @@ impl Story {
         known.iter().copied().partition(|write| self.change(write).is_some())
     }
 
-    /// The definition.
+    /// The expected row according to the definition of policy epochs, when exactly these writes are known.
     fn defined(&self, course: &Course, known: &[&Written]) -> Row {
         let (changes, writes) = self.parts(known);
         let epoch = |write: &Written| {
