@@ -17,7 +17,7 @@ pub(crate) struct Failure {
     cause: Cause,
     /// The command tag, if a DDL statement failed.
     pub(crate) ddl: Option<String>,
-    /// Whether the failure is that of an unknown transaction in the run that ends at `commit_lsn`.
+    /// Whether the failure occurred in the run that ends at `commit_lsn`, so that the exact transaction is unknown.
     pub(crate) run: bool,
 }
 

@@ -15,7 +15,8 @@ pub(crate) struct OtherShards {
 }
 
 impl OtherShards {
-    /// Returns false if the change must be applied as usual.
+    /// Handles a change of such a shard, by skipping or buffering it. Returns false if the change must be applied as
+    /// usual.
     pub(crate) fn take(
         &mut self,
         pipeline: &mut Pipeline<'_>,

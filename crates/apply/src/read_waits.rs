@@ -15,8 +15,8 @@ use crate::source::Source;
 
 /// Apply is behind if it has not committed a transaction that was received this long ago.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// A read from the operating system's cache has the same wait event as one from storage, but is rarely seen repeatedly.
-/// All but one of this many further queries must therefore see a read.
+/// The number of further queries that confirm a read wait; all but one must see a read. A read from the operating
+/// system's cache has the same wait event as a read from storage, but is rarely seen repeatedly.
 const CONFIRMATIONS: usize = 4;
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(10);
 /// How long prefetching, which needs less CPU time than parallel apply, may take to open its first sessions.
@@ -105,7 +105,7 @@ async fn sample(node: &ThisNode, origin: NodeId, is_behind: bool) -> Result<Read
     Ok(ReadSample::ApplyDelayed)
 }
 
-/// Also updates the budget of extra sessions.
+/// Queries the activity of an origin's sessions, and updates the budget of extra sessions.
 async fn query(node: &ThisNode, origin: NodeId) -> Result<Activity> {
     let (client, origin) = (node.shared_sql().await?, origin.to_string());
     let row = client.query_one_again(include_str!("sql/read_waits.sql"), &[&origin]).await?;

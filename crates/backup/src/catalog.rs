@@ -50,7 +50,7 @@ pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
     }
 }
 
-/// `checked_with` holds the keys with which the newest backup was last checked.
+/// Lists the backup store. `checked_with` holds the keys with which the newest backup was last checked.
 async fn list(context: &BackupContext, checked_with: &mut Option<Arc<Keys>>) -> Result<()> {
     // No backup has been requested yet, or a disk is not mounted. Neither is a reason to create the directory.
     if context.config.every_hours == 0 && Store::is_absent(&context.config) {
@@ -81,14 +81,15 @@ async fn list(context: &BackupContext, checked_with: &mut Option<Arc<Keys>>) -> 
     Ok(())
 }
 
-/// Records whether the listing has found the backup that another node had reported. Equal paths prove nothing.
+/// Records whether the listing has found the backup that another node had reported. Equal paths on two hosts do not
+/// prove that the store is shared.
 fn check_sharing(context: &BackupContext, expected: Option<OffsetDateTime>) {
     let expected = expected.filter(|_| !context.sees_all_stores());
     let mut status = context.status.lock();
     status.missing = expected.filter(|point_at| !status.has_listed(*point_at));
 }
 
-/// Records the result of a listing that started when the newest known backup was that of `known_at`.
+/// Records the result of a listing. `known_at` is the time of the newest backup known when the listing started.
 fn set_newest(context: &BackupContext, known_at: Option<OffsetDateTime>, newest: Option<&Record>) {
     let mut status = context.status.lock();
     status.is_listed = true;

@@ -10,7 +10,7 @@ use super::timestamps::TimeOfDay;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// A directory, or `s3://BUCKET/PREFIX`. All nodes need the same.
+    /// A directory, or `s3://BUCKET/PREFIX`. All nodes must use the same store.
     pub store: String,
     /// The URL of an S3-compatible service, such as `https://minio.example:9000`; empty for Amazon S3.
     pub s3_endpoint: String,

@@ -41,8 +41,8 @@ pub(super) const ARCHIVED_WITHIN: Duration = Duration::from_secs(300);
 /// The timeout for a caller that only wants the latest commits to be archived.
 const ARCHIVED_AT_ONCE: Duration = Duration::from_secs(5);
 
-/// Flushes all commits to disk with a further commit, which recovery to an earlier time needs as its stop point.
-/// Returns the resulting end of the WAL.
+/// Flushes all commits to disk by making one more commit. Recovery to an earlier time needs that commit as its stop
+/// point. Returns the resulting end of the WAL.
 pub(super) async fn written(local: &synapsedb_pg::Config) -> Result<Lsn> {
     let client = synapsedb_pg::client::connect(local).await?;
     client.query_one(synapsedb_cluster::postgres::FLUSH_WAL, &[]).await?;
@@ -241,7 +241,7 @@ impl BackupContext {
         })
     }
 
-    /// Whether all nodes have the same store as far as can be determined: a bucket, or a directory of the only machine.
+    /// Whether all nodes are known to use the same store: it is a bucket, or a directory in a single-host cluster.
     pub(super) fn sees_all_stores(&self) -> bool {
         let state = self.raft.state();
         let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());

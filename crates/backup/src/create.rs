@@ -140,7 +140,7 @@ fn begin(context: &Arc<BackupContext>, trigger: Trigger) -> Result<String> {
         bail!("{reason}");
     }
     context.replication.check_recovered()?;
-    // Such a node would count as a lost archiver, so each of its backups would cause the next.
+    // A node that cannot archive would count as a lost archiver, so each of its backups would trigger another backup.
     if trigger == Trigger::Automatic && !context.can_archive(context.source()) {
         bail!("node {} is not ready", context.identity.node);
     }

@@ -77,7 +77,7 @@ async fn catch_up(context: &BackupContext, target: &VersionVector) -> Result<()>
         wait.check(&work, report).with_context(|| lacking.to_string())?;
         sleep(RETRY_INTERVAL).await;
     }
-    // A repeated call would pursue newer positions.
+    // The future is created only once, because a new call would wait for newer positions.
     let mut additional = std::pin::pin!(databases.catch_up(None, Duration::MAX));
     loop {
         if let Ok(result) = timeout(REPORT_INTERVAL, &mut additional).await {

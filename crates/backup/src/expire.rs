@@ -139,7 +139,8 @@ async fn expire_wal(store: &Store, kept: &[Record]) -> Result<usize> {
     Ok(removed)
 }
 
-/// A backup contains everything that its node had received when the backup started.
+/// Removes the archived spool objects that no backup needs. A backup already contains everything that its node had
+/// received when the backup started.
 async fn expire_spool_archive(store: &Store, kept: &[Record]) -> Result<()> {
     let now = time::OffsetDateTime::now_utc().unix_timestamp();
     for (name, meta) in store.list(RECEIVED).await? {

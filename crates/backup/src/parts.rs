@@ -17,7 +17,7 @@ use super::upload::Upload;
 
 /// A part is closed at the first file boundary after this size.
 const PART_BYTES: u64 = 16 << 20;
-/// This level compresses much faster than the server sends, and halves the size.
+/// The compression level. It compresses much faster than the server sends, and halves the size.
 const LEVEL: i32 = 1;
 /// The size of each write to a file.
 const COPIED_BYTES: usize = 1 << 20;

@@ -12,7 +12,7 @@ use super::store::Store;
 
 /// The directory of a cluster's restore points.
 const POINTS: &str = "points";
-/// Longer names would exceed the server's limit.
+/// The maximum length of a restore point's name. Longer names would exceed the server's limit.
 const NAME_LENGTH_MAX: usize = 50;
 /// The name prefix of the restore points that the cluster creates automatically.
 pub const OWN: &str = "auto-";

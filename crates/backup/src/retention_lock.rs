@@ -20,7 +20,8 @@ pub struct RetentionLock {
 }
 
 impl RetentionLock {
-    /// A caller with read-only access to the store continues without the lock.
+    /// Locks a backup and keeps renewing the lock. A caller with read-only access to the store continues without the
+    /// lock.
     pub async fn acquire(store: &Store, id: &str) -> Self {
         let name = format!("{HOLDS}/{id}={}", uuid::Uuid::new_v4());
         let _ = store.put(&name, Vec::new()).await;

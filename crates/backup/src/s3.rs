@@ -6,10 +6,11 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting,
 
 use super::config::Config;
 
-/// A download can take any time, as long as data keeps arriving.
+/// The total timeout of a download, which is practically unlimited as long as data keeps arriving.
 const DOWNLOAD_TIMEOUT: &str = "7days";
 const DOWNLOAD_IDLE_TIMEOUT: &str = "30s";
-/// An upload has no idle timeout, because the server sends nothing until it has received the entire request.
+/// The total timeout of an upload. There is no idle timeout, because the server sends nothing until it has received the
+/// entire request.
 const UPLOAD_TIMEOUT: &str = "20min";
 
 /// Returns a client for all requests except uploads, and a client for uploads. No request is sent yet.
@@ -94,7 +95,7 @@ fn from_environment(config: &Config) -> AmazonS3Builder {
         })
 }
 
-/// Without one of these combinations, the client falls back to the instance metadata service.
+/// Whether credentials are configured. Without them, the client falls back to the instance metadata service.
 fn has_credentials(builder: &AmazonS3Builder) -> bool {
     let has = |setting| builder.get_config_value(&setting).is_some();
     has(Setting::AccessKeyId)

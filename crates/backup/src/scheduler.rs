@@ -18,9 +18,9 @@ use super::timestamps::TimeOfDay;
 const INTERVAL: Duration = Duration::from_secs(3);
 /// How long the archiving node may be unavailable. A takeover costs a full backup, which a restart should not cause.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(17);
-/// How long archiving may fail while another node can write. It lets the archiver retry after an outage of the store.
+/// How long archiving may fail while another node can write. The delay lets the archiver retry after a store outage.
 const HANDOVER_AFTER: Duration = Duration::from_secs(5);
-/// No scheduled backup starts this soon after the agent, so that all nodes have reported their backups.
+/// The delay from agent startup to the first scheduled backup, so that all nodes have reported their backups.
 const STARTUP_DELAY: Duration = Duration::from_secs(15);
 /// The pause after a failed backup. It doubles with each further failure.
 const RETRY_DELAY: Duration = Duration::from_secs(15);

@@ -13,9 +13,9 @@ use super::context::BackupContext;
 
 pub(super) const NAME: &str = synapsedb_replication::removal::ARCHIVE_SLOT;
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Discarding less than this frees no disk space.
+/// A backlog up to this size is always retained, because discarding it would free no disk space.
 const RETAINED_ANYWAY_BYTES: u64 = 32 << 20;
-/// With more samples than this, the delay is overestimated while the archiver catches up.
+/// The maximum number of samples. Beyond this limit, the delay is overestimated while the archiver catches up.
 const SAMPLES_MAX: usize = 10_000;
 
 pub(super) struct Slot {
@@ -51,7 +51,7 @@ pub(super) async fn run(context: Arc<BackupContext>) -> Result<()> {
     }
 }
 
-/// Returns when the slot does not exist.
+/// Measures and limits the slot's backlog. Returns when the slot does not exist or has been invalidated.
 async fn watch(context: &BackupContext) -> Result<()> {
     let client = client::connect(&context.postgres.local().named("synapsedb archive")).await?;
     let mut samples: VecDeque<(Instant, Lsn)> = VecDeque::new();

@@ -256,7 +256,7 @@ impl SpoolCursor {
         }
     }
 
-    /// Returns whether it has reached the end of the spool.
+    /// Archives the new frames of the spool, and returns whether the end of the spool was reached.
     async fn put_new(
         &mut self,
         store: &Store,

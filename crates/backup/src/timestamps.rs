@@ -8,7 +8,7 @@ use jiff::{Span, Timestamp as JiffTimestamp};
 use synapsedb_core::time::Timestamp;
 use time::OffsetDateTime;
 
-/// `01/02/2026` is omitted because its meaning depends on `DateStyle`.
+/// The accepted date formats. `01/02/2026` is omitted because its meaning depends on `DateStyle`.
 const DATES: [&str; 8] = [
     "%Y-%m-%d",
     "%Y/%m/%d",
@@ -19,7 +19,7 @@ const DATES: [&str; 8] = [
     "%b %d %Y",
     "%d %b %Y",
 ];
-/// A format precedes the formats that match a prefix of it.
+/// The accepted time formats. Each format precedes the formats that match a prefix of it.
 const TIMES: [&str; 4] = ["%I:%M:%S %p", "%I:%M %p", "%H:%M:%S%.f", "%H:%M"];
 /// Hours east of UTC. `CST` and `IST` are omitted because each names several time zones.
 const ABBREVIATIONS: [(i8, &str); 14] = [

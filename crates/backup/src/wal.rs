@@ -22,16 +22,16 @@ use super::store::Store;
 pub(crate) const WAL: &str = "wal";
 /// The number of objects that are fetched concurrently.
 const FETCHED: usize = 4;
-/// This level compresses much faster than a server writes WAL.
+/// The compression level. It compresses much faster than a server writes WAL.
 const LEVEL: i32 = 1;
 
 /// An archived range of the WAL of one incarnation of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
     pub(crate) name: String,
-    /// The WAL position at which it starts.
+    /// The WAL position at which the piece starts.
     pub start: Lsn,
-    /// The WAL position at which it ends.
+    /// The WAL position at which the piece ends.
     pub end: Lsn,
     /// The piece's size in the backup store.
     pub stored_bytes: u64,

@@ -35,7 +35,7 @@ pub trait DatabaseService: Send + Sync {
     /// Whether the database is known not to be replicated.
     fn is_local(&self, name: &str) -> bool;
 
-    /// The replication lag by name, in each additional database that is active or in which a node is stale.
+    /// The replication lag by database name, for each additional database that is active or in which a node is stale.
     fn lags(&self) -> Arc<BTreeMap<String, NodeLags>>;
 
     /// Waits for a limited time until a new or suspended database on `node` is replicated.
@@ -52,7 +52,7 @@ pub trait DatabaseService: Send + Sync {
         command: &DatabaseCommand,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Reopens them, and waits until the effect of the command, if any, has reached all running nodes.
+    /// Reopens the agent's sessions, and waits until the effect of the command, if any, has reached all running nodes.
     fn complete(&self, node: NodeId, command: DatabaseCommand) -> BoxFuture<'_, Result<()>>;
 }
 
@@ -64,9 +64,9 @@ pub trait AdditionalDatabase: ReplicationService {
     /// Records that a client may write. Returns whether the client should wait for [`DatabaseService::admit`] first.
     fn note_use(&self) -> bool;
 
-    /// Waits for a limited time until this node has its initial contents, before which it refuses logins.
+    /// Waits for a limited time until this node has the database's initial contents. Until then, logins are refused.
     fn await_contents(&self) -> BoxFuture<'_, ()>;
 
-    /// Resumes its replication, and returns its coordinator of global transactions.
+    /// Resumes the database's replication, and returns the database's coordinator of global transactions.
     fn transactions(&self) -> BoxFuture<'_, Option<Arc<dyn TransactionService>>>;
 }

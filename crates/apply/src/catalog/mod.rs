@@ -55,7 +55,7 @@ impl Catalog {
         pipeline.begin();
     }
 
-    /// Returns whether the next plan of its table may avoid the error with which a change has failed.
+    /// Records that a change has failed. Returns whether the next plan of the change's table may avoid the error.
     pub(crate) fn learn(&mut self, plans: &PlanCache, raw: &[u8], sqlstate: Option<&str>) -> bool {
         if !matches!(raw.first(), Some(b'I' | b'U' | b'D')) {
             return false;
@@ -140,8 +140,8 @@ impl Catalog {
         Ok(Some(pipeline.plans.add(plan, raw, !is_recreated)))
     }
 
-    /// The recently dropped columns, and whether the open transaction had seen each drop. If it had not seen another
-    /// alteration that can give its rows different values here, the table is verified later.
+    /// The recently dropped columns, and whether the open transaction had seen each drop. The table is verified later
+    /// if the transaction had not seen another alteration that can give its rows different values on this node.
     async fn check_alterations(
         &mut self,
         pipeline: &mut Pipeline<'_>,

@@ -26,7 +26,7 @@ impl SkippedChecks {
         self.tables.len()
     }
 
-    /// Empties the set if that is due. Returns whether the plans must be rebuilt.
+    /// Empties the set once the skip period has expired. Returns whether the plans must be rebuilt.
     pub(crate) fn expire(&mut self) -> bool {
         let is_due = self.until.take_if(|until| *until <= Instant::now()).is_some();
         if is_due {
@@ -43,7 +43,7 @@ impl SkippedChecks {
             && self.insert(plan.table())
     }
 
-    /// Returns whether the table is new to the set.
+    /// Adds a table, and returns whether the table is new to the set.
     pub(super) fn insert(&mut self, table: &str) -> bool {
         self.until = Some(Instant::now() + SKIP_FOR);
         self.tables.insert(table.to_owned())

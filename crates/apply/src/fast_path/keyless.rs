@@ -14,7 +14,7 @@ use crate::session::Purpose;
 /// Fewer changes than this are applied individually.
 const SET_ROWS_MIN: usize = 4;
 
-/// The changes of the open transaction that have not been sent yet, by plan. Those of a plan are of one kind.
+/// The unsent changes of the open transaction, by plan. All changes of one plan are of the same kind.
 #[derive(Default)]
 pub(super) struct PendingChanges {
     changes: BTreeMap<usize, Vec<Bytes>>,

@@ -44,7 +44,8 @@ enum Arrival {
     #[default]
     Pending,
     Streaming(StreamedInserts),
-    /// Has the commit times, as SQL, up to which the transaction has seen the writers of rows or wins against them.
+    /// The transaction is complete. The fields are commit times, as SQL, up to which the transaction has seen the
+    /// writers of rows or wins against those writers.
     Complete {
         /// For writes that replace a whole row.
         whole: Bytes,

@@ -12,7 +12,7 @@ use crate::pipeline::Pipeline;
 use crate::truncate::{TruncatedTables, truncate_change};
 
 impl FastPath {
-    /// Truncates tables whose rows the writer had all seen. Otherwise, the transaction is applied row by row.
+    /// Truncates the tables if the writer had seen all their rows. Otherwise, the transaction is applied row by row.
     pub(super) async fn truncate(
         &mut self,
         pipeline: &mut Pipeline<'_>,

@@ -101,5 +101,5 @@ pub(crate) fn sql_bound(bound: Timestamp) -> String {
     if bound <= EARLIEST { "-infinity".to_owned() } else { sql_time(bound) }
 }
 
-/// Before any commit.
+/// A timestamp that precedes every commit.
 const EARLIEST: Timestamp = Timestamp(0);

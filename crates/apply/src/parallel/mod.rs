@@ -57,7 +57,7 @@ impl Dispatcher {
         self.pending.is_none()
     }
 
-    /// Must be called when the numbers of plans are reused.
+    /// Clears the statement cache. Must be called when plan numbers are reused.
     pub(crate) fn clear_statements(&mut self) {
         self.statements.clear();
     }
@@ -67,7 +67,7 @@ impl Dispatcher {
         (self.pending, self.dependencies) = Default::default();
     }
 
-    /// Leaves the transactions that have been dispatched to serial apply.
+    /// Falls back to serial apply for the transactions that have already been dispatched.
     pub(crate) fn fall_back(&mut self, pipeline: &mut Pipeline<'_>) {
         self.serial_through = pipeline.input.sent();
         pipeline.pool.pacing.failed(lease_clock_ms());

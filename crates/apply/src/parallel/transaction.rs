@@ -24,12 +24,13 @@ pub(crate) struct SafeTransaction<'f> {
     /// Consecutive changes of one table, with the number of its plan. Rows of other nodes' shards are omitted.
     pub(super) tables: Vec<(usize, Vec<Change<'f>>)>,
     pub(super) bytes: usize,
-    /// Only transactions of one frame are grouped, because the writer of a grouped row is searched in the spool.
+    /// Whether the transaction needs its own group. Only single-frame transactions are grouped, because the writer of a
+    /// grouped row must be looked up in the spool.
     pub(super) is_alone: bool,
 }
 
 impl<'f> SafeTransaction<'f> {
-    /// `None` if the transaction must be applied serially, which also builds the plans that are missing.
+    /// Decodes a transaction. Returns `None` if it must be applied serially; serial apply also builds missing plans.
     pub(crate) fn decode(pipeline: &Pipeline<'_>, frames: &'f [Frame]) -> Option<Self> {
         let mut transaction = Self { tables: Vec::new(), bytes: 0, is_alone: frames.len() > 1 };
         let mut plans = BTreeMap::new();
@@ -95,7 +96,8 @@ pub(super) fn keys_of(plan: &Plan, change: &Change<'_>) -> [Option<Digest>; 2] {
     [old.map(old_values), new.map(Vec::as_slice)].map(|row| plan.keys.as_ref()?.row(row?))
 }
 
-/// Markers are recorded on receipt, and the writer's settings affect only user code.
+/// Whether parallel apply can ignore a message. Markers are recorded on receipt, and the writer's settings affect only
+/// user code.
 fn has_no_effect(raw: &[u8]) -> bool {
     Marker::decode(raw).is_some()
         || outcome::mark(raw).is_some()

@@ -18,8 +18,8 @@ use synapsedb_replica::this_node::background_ddl::PendingStatement;
 
 use crate::pipeline::blockers::{BUILD_SESSION, BlockerWatch};
 
-/// How often a statement is attempted that fails for lack of resources, or on a duplicate which a change in transit may
-/// remove.
+/// The maximum number of attempts for a statement that fails for lack of resources, or on a duplicate that a change in
+/// transit may remove.
 const ATTEMPTS_MAX: u32 = 3;
 /// The pause between those attempts.
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ enum Step {
 /// nothing else.
 async fn attempt(node: &ThisNode, id: i64, step: Step) -> Result<Option<ServerError>> {
     let purpose = BUILD_SESSION.trim_start_matches("synapsedb ");
-    // As a replica, so that the statement is not captured again.
+    // The session runs as a replica, so that the statement is not captured again.
     let session = node.sql_with(purpose, &[("session_replication_role", "replica")]).await?;
     let run = async {
         let row = session.query_one(include_str!("sql/begin.sql"), &[&id]).await?;

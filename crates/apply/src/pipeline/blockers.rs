@@ -17,7 +17,7 @@ pub(crate) const BUILD_SESSION: &str = "synapsedb index build";
 
 /// How often a running statement is checked. Shorter than the attempts of `synapsedb.run_with_lock_retries()`.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
-/// A younger transaction may still end during one of those attempts.
+/// The minimum age at which a blocker is canceled. A younger transaction may still end during one of those attempts.
 const BLOCKER_AGE_MIN_MS: u64 = 400;
 /// How long a transaction may keep its locks after its statement was canceled.
 const TERMINATE_AFTER: Duration = Duration::from_secs(1);

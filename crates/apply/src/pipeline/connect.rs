@@ -123,7 +123,8 @@ pub(crate) async fn open(recent: &RecentWrites, name: &str) -> Result<ApplySessi
     ))
 }
 
-/// Only one session can hold a replication origin, and the previous session may not have exited yet.
+/// Acquires a replication origin, with retries: only one session can hold an origin, and the previous session may not
+/// have exited yet.
 pub(super) async fn take_origin(session: &mut ApplySession, name: &str) -> Result<()> {
     let sql =
         format!("select pg_catalog.pg_replication_origin_session_setup({})", quote::literal(name));

@@ -112,7 +112,7 @@ impl<'a> Pipeline<'a> {
     pub(crate) fn prepare_statements(&mut self, selects: impl Fn(&str) -> bool) -> Result<()> {
         for (name, sql) in STATEMENTS.iter().filter(|(name, _)| selects(name)) {
             match *name {
-                // Parsing it takes the definition lock, whose holder can be waiting for a probe.
+                // Parsing this statement takes the definition lock, whose holder can be waiting for a probe.
                 "share_definitions" => self.session.prepare_lazily(name, sql),
                 _ => self.session.prepare(name, sql)?,
             }
@@ -231,6 +231,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
+    /// Whether the transaction must take the definition lock. A transaction that uses no user table does not, because
     /// DDL that holds the lock can be waiting for a probe or a marker.
     pub(crate) fn needs_definition_lock(&self, commit_lsn: Lsn) -> bool {
         self.last_without_tables != Some(commit_lsn)
@@ -276,7 +277,7 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Records the GID in the open transaction, if that is a copy.
+    /// Records the GID in the open transaction, if the transaction is a copy of a global transaction.
     pub(crate) fn record_copy(&mut self, header: &Header) -> ApplyResult<()> {
         let Some((_, claim)) = self.copy.as_ref().filter(|(lsn, _)| *lsn == header.commit_lsn)
         else {

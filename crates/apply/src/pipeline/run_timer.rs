@@ -27,7 +27,7 @@ impl RunLimit {
 struct SentRun {
     last: Lsn,
     limit: RunLimit,
-    /// When it was sent or its predecessor finished, whichever is later.
+    /// When the run was sent or the previous run finished, whichever is later.
     started: Instant,
 }
 
@@ -40,7 +40,7 @@ impl RunTimer {
         self.0.push_back(SentRun { last, limit: limit.clone(), started: Instant::now() });
     }
 
-    /// Takes every commit of the session, of a run or not.
+    /// Records a commit. Must be called for every commit of the session, whether or not the commit ends a run.
     pub(super) fn committed(&mut self, lsn: Lsn, transactions: u64) {
         if let Some(run) = self.0.front().filter(|run| run.last <= lsn) {
             let elapsed_us = u64::try_from(run.started.elapsed().as_micros()).unwrap_or(u64::MAX);

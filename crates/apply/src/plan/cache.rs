@@ -10,8 +10,8 @@ use synapsedb_replica::writer_settings::WriterSettings;
 
 use super::Plan;
 
-/// By how many the outdated plans may outnumber the current ones before an apply worker drops all plans. Their
-/// statements stay prepared until then, and each replicated DDL statement reads all prepared statements several times.
+/// All plans are dropped when outdated plans outnumber current plans by more than this. Their statements stay prepared
+/// until then, and each replicated DDL statement reads all prepared statements several times.
 const OUTDATED_MAX: usize = 100;
 
 /// The limit on all plans. Each table or partition that is written needs a plan.
@@ -58,7 +58,7 @@ impl PlanCache {
         self.settings = None;
     }
 
-    /// The following rows of the current transaction were written with these settings.
+    /// Sets the writer's settings for the following rows of the current transaction.
     pub(crate) fn adopt(&mut self, settings: WriterSettings) {
         for plan in self.named.values().filter_map(|(_, plan)| *plan) {
             self.plans[plan].adopt(Some(&settings));

@@ -10,7 +10,7 @@ use synapsedb_replica::recent::keys;
 use super::generated::GeneratedColumn;
 use super::shape::ValueSource;
 
-/// The leading columns of an index, and how it compares them.
+/// The leading columns of an index, each with the equality by which the index compares the column.
 pub(crate) type SearchIndex = Vec<(String, Option<Equality>)>;
 
 /// A column of the local table.
@@ -21,16 +21,16 @@ pub(crate) struct LocalColumn {
     pub(crate) type_name: String,
     /// The target of a cast from text (`synapsedb.input_type()`). A string type has no length limit here.
     pub(crate) input_type: String,
-    /// The type is an enum or a domain without user code, to which its owner can attach some.
+    /// Whether the type is an enum or a domain that has no user code now, but whose owner can attach user code.
     pub(crate) has_guarded_type: bool,
     /// `GENERATED ALWAYS AS IDENTITY`: cannot be updated.
     pub(crate) always_identity: bool,
     /// `GENERATED ALWAYS AS (…) STORED`: computed here.
     pub(crate) generated: bool,
     pub(crate) in_primary_key: bool,
-    /// How the primary key compares it.
+    /// The equality by which the primary key compares the column.
     pub(crate) equality: Option<Equality>,
-    /// Whether statements on its table run with the writer's settings.
+    /// Whether statements on the column's table run with the writer's settings.
     pub(crate) uses_settings: bool,
     /// The column's value, as text, in rows that predate the column.
     pub(crate) missing: Option<String>,
@@ -75,7 +75,7 @@ pub(crate) struct LocalTable {
     /// Without a primary key: the columns of the indexes that can find its rows, the most selective index first.
     pub(crate) search_indexes: Vec<SearchIndex>,
     pub(crate) access: Access,
-    /// Present if it is partially stored.
+    /// The shards that this node stores, if the table is only partially stored here.
     pub(crate) shards: Option<LocalShards>,
     pub(crate) expressions: Expressions,
 }
@@ -91,7 +91,7 @@ pub(crate) struct Expressions {
     pub(crate) generated: Vec<GeneratedColumn>,
 }
 
-/// With whose privileges statements on a table run.
+/// The role whose privileges are used for statements on a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Access {
     /// The table has no user code. Statements run as the agent, and fail unless the table still has this signature.
@@ -137,12 +137,12 @@ impl PlanColumn {
         Self { local, key: false, dropped: true }
     }
 
-    /// SQL for its value in the row `t`, as the stream has it.
+    /// SQL for the column's value in the row `t`, in the text form that the stream uses.
     pub(crate) fn text_sql(&self) -> String {
         if self.dropped { "null::text".to_owned() } else { self.text_in("t") }
     }
 
-    /// The same for the row with this alias, if the column exists.
+    /// Like [`Self::text_sql`], for the row with this alias. The column must not have been dropped.
     pub(super) fn text_in(&self, row: &str) -> String {
         let LocalColumn { name, type_name, uses_settings, .. } = &self.local;
         let has_one_text =

@@ -23,7 +23,7 @@ impl Plan {
         self.generated_where(false).any(|generated| generated.inputs.contains(&column.local.name))
     }
 
-    /// Whether the old row of an update shows that such an input has changed.
+    /// Whether the old row of an update shows that an unassigned input has changed.
     pub(crate) fn changes_unassigned(&self, change: &Change<'_>) -> bool {
         let Change::Update { old: Some(OldTuple::Full(old)), new, .. } = change else {
             return false;
@@ -38,13 +38,13 @@ impl Plan {
         !self.expressions.generated.is_empty()
     }
 
-    /// Whether the writer's statement has left a value that inserting the row again could change.
+    /// Whether the writer's statement kept a generated value, which could change if the row were inserted again.
     pub(crate) fn keeps_generated(&self) -> bool {
         self.generated_where(false).next().is_some()
     }
 
-    /// Whether an update may change a `GENERATED ALWAYS` identity column in such a row. The column then has to be
-    /// assigned, which is possible while the table's checks are skipped.
+    /// Whether an update may change a `GENERATED ALWAYS` identity column in a row that keeps a generated value. The
+    /// column then has to be assigned, which is possible while the table's checks are skipped.
     pub(crate) fn must_assign_identity(&self, change: &Change<'_>) -> bool {
         matches!(change, Change::Update { .. })
             && self.keeps_generated()
@@ -87,7 +87,7 @@ impl Plan {
         all.join(", ")
     }
 
-    /// Empty if the origin has sent no settings.
+    /// The generated columns that the writer did or did not recompute. Empty if the origin has sent no settings.
     fn generated_where(&self, is_recomputed: bool) -> impl Iterator<Item = &GeneratedColumn> {
         self.expressions.generated.iter().filter(move |column| {
             self.settings.as_ref().is_some_and(|it| it.recomputes(&column.name) == is_recomputed)

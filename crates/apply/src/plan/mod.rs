@@ -271,7 +271,7 @@ impl Plan {
         as_owner::plain_table_guard(&self.table, signature)
     }
 
-    /// The table's owner neither needs the guard nor has the privileges for it.
+    /// Removes the guard from a statement. The table's owner neither needs the guard nor has the privileges to run it.
     pub(crate) fn without_guard<'a>(&self, sql: &'a str) -> Cow<'a, str> {
         match self.guard() {
             guard if guard.is_empty() => Cow::Borrowed(sql),
@@ -303,7 +303,7 @@ impl Plan {
         self.has_user_code() || self.columns.iter().any(|column| column.local.has_guarded_type)
     }
 
-    /// The statement as it runs with the privileges of the table's owner, and its parameters, which are the large ones.
+    /// The statement as it runs with the privileges of the table's owner, and the large values, which stay parameters.
     ///
     /// # Errors
     /// A parameter is not text.
@@ -371,7 +371,7 @@ impl Plan {
         self.differs_in_identity(old_values(old), new)
     }
 
-    /// Whether two rows differ in such a column.
+    /// Whether two rows differ in a `generated always as identity` column.
     pub(crate) fn differs_in_identity(&self, old: &[Value<'_>], new: &[Value<'_>]) -> bool {
         let both = self.columns.iter().zip(old.iter().zip(new));
         let mut numbers = both.filter(|(column, _)| column.insertable() && !column.updatable());
@@ -414,7 +414,7 @@ impl Plan {
                 // An update cannot assign the column, so a row with another value takes the slow path.
                 let _ = write!(compared, " and t.{name} = {value}");
             } else if is_kept(column) && !self.primary_key {
-                // The old row, by which it is found, has the value. The parameter must still be used.
+                // The old values that identify the row include this value. The parameter must still be used.
                 let _ = write!(compared, " and pg_catalog.num_nulls({value}::text) >= 0");
             } else if is_kept(column) {
                 // Not every type has an equality operator.

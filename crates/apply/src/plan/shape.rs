@@ -139,7 +139,7 @@ pub(crate) enum RowChange<'t, 'v> {
 }
 
 impl<'t, 'v> RowChange<'t, 'v> {
-    /// `None` for a `TRUNCATE`.
+    /// The row change that `change` describes; `None` for a `TRUNCATE`.
     pub(crate) fn of(change: &'t Change<'v>) -> Option<Self> {
         Some(match change {
             Change::Insert { new, .. } => Self::Insert(new),

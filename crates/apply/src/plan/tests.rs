@@ -377,7 +377,7 @@ fn indexed(indexes: Vec<UniqueIndex>) -> Plan {
     Plan::new(0, &relation, &local, LocalKeys::new(indexes, None), check()).unwrap()
 }
 
-/// The same with a primary key alone.
+/// A table of a number and a text, with only a primary key.
 pub(crate) fn by_number() -> Plan {
     indexed(vec![index(true, "id")])
 }

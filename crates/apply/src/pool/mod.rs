@@ -57,9 +57,9 @@ pub(crate) enum PoolEvent {
 /// See the [module](self).
 #[derive(Default)]
 pub(crate) struct WorkerPool {
-    /// In commit order.
+    /// The groups that are being applied, in commit order.
     running: VecDeque<RunningGroup>,
-    /// In the order of the times at which they are closed.
+    /// The idle workers, each with the time at which its session is closed, earliest first.
     idle: VecDeque<(Instant, ParallelWorker)>,
     next_growth: Option<Instant>,
     pub(crate) pacing: Pacing,

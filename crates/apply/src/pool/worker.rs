@@ -31,7 +31,7 @@ const STATEMENTS: &[(&str, &str)] = &[
 /// A session with this many prepared statements is replaced, which bounds the server's memory.
 const PREPARED_MAX: usize = 1_000;
 
-/// Becomes true when a group has committed and released the origin. Closes without that if the group has failed.
+/// Becomes true when a group has committed and released the origin. If the group fails, the channel closes instead.
 pub(super) type CommitWatch = watch::Receiver<bool>;
 
 /// The place of a group in the commit order. Groups that are known to have committed are omitted.
@@ -43,7 +43,7 @@ pub(super) struct Turn {
 
 /// How a group has ended.
 pub(super) enum GroupResult {
-    /// With the time that its statements took.
+    /// The group has committed. Holds the time that its statements took.
     Committed(Duration),
     /// `COMMIT` was never sent.
     RolledBack(anyhow::Error),
@@ -147,7 +147,8 @@ impl ParallelWorker {
         self.sync().await
     }
 
-    /// No Sync separates the statements, so the server skips the commit if the check of the commit order fails.
+    /// Commits the group and releases the origin. No Sync separates the statements, so the server skips the commit if
+    /// the check of the commit order fails.
     async fn commit(&mut self, group: &GroupStatements) -> Result<()> {
         let values = [group.last.0, group.last_time.0.cast_unsigned(), group.previous.0]
             .map(u64::to_be_bytes);

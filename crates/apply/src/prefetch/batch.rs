@@ -10,7 +10,8 @@ use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 
 use super::lookup::Lookup;
 
-/// A session reads the pages of a batch serially, so larger batches save CPU time but increase the replication lag.
+/// The maximum number of keys in a batch. A session reads the pages of a batch serially, so larger batches save CPU
+/// time but increase the replication lag.
 const KEYS_MAX: u64 = 32;
 /// Longer keys are not prefetched.
 const KEY_BYTES_MAX: usize = 1024;

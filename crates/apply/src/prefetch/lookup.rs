@@ -27,7 +27,7 @@ pub(super) struct Lookup {
 struct KeyColumn {
     name: String,
     array_type: u32,
-    /// The enum below any domains, as SQL.
+    /// The column's enum type, or the enum on which its domain is based, as SQL.
     enum_type: Option<String>,
     /// The index's collation, as SQL.
     collation: Option<String>,

@@ -15,7 +15,7 @@ use super::lookup::{Lookup, describe};
 const TABLES_MAX: usize = 1024;
 /// A table is described at most this often, even if its lookups fail or DDL is frequent.
 const AGE_MIN: Duration = Duration::from_secs(1);
-/// A table without lookups has no failure that would reveal an outdated description.
+/// The maximum age of a table's description. Without lookups, no failure would reveal that it is outdated.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The tables by their OIDs on the origin.

@@ -39,7 +39,7 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(30);
 /// The progress of an incarnation as the server reports it.
 struct ReportedProgress {
     lsn: Lsn,
-    /// Without the parallel workers of earlier releases.
+    /// The progress of the apply worker's own replication origin, excluding the parallel workers of earlier releases.
     own_lsn: Lsn,
     /// No later transaction is applied with a lower transaction ID.
     horizon: i64,

@@ -74,7 +74,7 @@ pub(super) async fn last_committed(
     Ok(last)
 }
 
-/// Also returns the transaction ID at which the search starts.
+/// Returns the search plan, and the transaction ID at which the search starts.
 async fn plan_search(client: &Client, subject: &Subject<'_>) -> Result<(SearchPlan, i64)> {
     let row =
         client.query_one(include_str!("sql/evidence.sql"), &[&subject.name, &subject.slot]).await?;
@@ -122,7 +122,8 @@ impl Commits {
         Ok(lsn <= last.map_err(|error| report_unresolved_tie(subject, lsn, &error))?)
     }
 
-    /// Decoding omits only transactions that changed nothing on this node, which can be applied again.
+    /// The origin's last applied position according to logical decoding. Decoding omits only transactions that changed
+    /// nothing on this node, and those can be applied again.
     async fn decode(&mut self, client: &Client, subject: &Subject<'_>) -> Result<Lsn> {
         if let Some(last) = self.last_decoded {
             return Ok(last);
@@ -148,7 +149,8 @@ impl Commits {
     }
 }
 
-/// A guess would either lose the transaction or apply it twice, so the verification fails and is retried.
+/// Reports that a transaction's commit time is not unique and its outcome is unknown. A guess would either lose the
+/// transaction or apply it twice, so the verification fails and is retried.
 fn report_unresolved_tie(subject: &Subject<'_>, lsn: Lsn, error: &Error) -> Error {
     let remedy = match subject.source.is_restored {
         true => "Repeat the restore",

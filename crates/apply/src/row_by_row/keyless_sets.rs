@@ -97,8 +97,8 @@ impl Resolver {
         Ok(true)
     }
 
-    /// Applies the collected changes. A set that fails is halved until the failing change is found. Returns false as
-    /// [`Resolver::apply_or_quarantine`] does.
+    /// Applies the collected changes. A set that fails is halved until the failing change is found. Like
+    /// [`Resolver::apply_or_quarantine`], returns false if an outdated plan may have caused a failure.
     pub(super) async fn flush_sets(
         &mut self,
         pipeline: &mut Pipeline<'_>,

@@ -15,7 +15,7 @@ const LOGGED_BYTES_MAX: usize = 64 << 20;
 
 /// See the [module](self).
 pub(super) struct LoggedRow<'a> {
-    /// The other values, as a JSON object of texts.
+    /// The values that are not large, as a JSON object of strings.
     pub(super) json: String,
     /// The large values and their columns.
     large: Vec<(&'a str, &'a [u8])>,

@@ -17,7 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Default)]
 pub(crate) struct LosersInFlight {
     through: VersionVector,
-    /// The last transaction that has waited. Once suffices, because later checks find its changes in the history.
+    /// The last transaction that has waited. A transaction waits only once, because later checks find its changes in
+    /// the conflict history.
     waited: Lsn,
 }
 

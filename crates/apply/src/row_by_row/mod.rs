@@ -70,7 +70,7 @@ pub(crate) struct Resolver {
 pub(crate) enum Constraints {
     /// At the commit, as they may have been at the origin.
     Deferred,
-    /// At every statement, so that the row that violates one is known.
+    /// At every statement, so that the row that violates a constraint is known.
     Immediate,
 }
 
@@ -126,7 +126,7 @@ impl Resolver {
         loop {
             for raw in frame.messages() {
                 if raw.first() == Some(&b'R') {
-                    // Collected changes are decoded by the description that they came with.
+                    // Collected changes must be decoded with the Relation message that preceded them.
                     if !self.flush_sets(pipeline, catalog, plans).await? {
                         return Ok(AttemptOutcome::RetryWithFreshPlans);
                     }

@@ -91,7 +91,7 @@ impl NameClashes {
         Ok(())
     }
 
-    /// Returns whether the clash was unknown when this attempt began.
+    /// Records a name clash, and returns whether the clash was unknown when this attempt began.
     fn record_clash(&mut self, table: CreatedObject, follows_rows: bool) -> bool {
         let Some(commit_lsn) = self.open else { return false };
         let clashes = &mut self.clashes;
@@ -160,7 +160,8 @@ async fn replace_and_compare(
     Ok(after.rows.first().is_some_and(|row| matches!(text(row, 1), Ok("t"))))
 }
 
-/// Errs on the side of true, because a quarantined change can be retried.
+/// Whether a message is intended for the table of a clash. Returns true in case of doubt, because a quarantined change
+/// can be retried.
 fn is_intended_for(
     pipeline: &Pipeline<'_>,
     clash: &NameClash,

@@ -13,9 +13,9 @@ use super::target::Target;
 use crate::plan::{Plan, parameter};
 use crate::session::{ApplySession, Parameter};
 
-/// Columns of a row that [`read`] puts before its values: `xmin`, the number of the writer's origin, its commit time in
-/// microseconds since 1970, the row as JSON unless it is large, the node that wrote it if it has no origin, whether
-/// that only rewrote it, and [`HAS_WRAPPED`].
+/// The number of columns that [`read`] returns before the row's values: `xmin`, the number of the writer's origin, the
+/// commit time in microseconds since 1970, the row as JSON unless it is large, the node that wrote the row if the row
+/// has no origin, whether the writer only rewrote the row, and [`HAS_WRAPPED`].
 pub(super) const VALUES_FROM: usize = 7;
 
 /// Whether the server has reused transaction IDs, or is about to.

@@ -3,7 +3,7 @@
 /// After this many consecutive transactions with conflicts, the next transaction is expected to have one too.
 const CONFLICTING_MIN: u32 = 2;
 
-/// The number of consecutive transactions with conflicts. During an attempt, the conflicts of that attempt.
+/// The number of consecutive transactions with conflicts. During an attempt, it counts that attempt's conflicts.
 #[derive(Default)]
 pub(super) struct ConflictStreak(u32);
 

@@ -143,7 +143,8 @@ async fn delete_by_writer(target: &mut Target<'_>) -> ChangeResult<()> {
     delete_among(target, "t.ctid in (select pg_catalog.unnest($1::pg_catalog.tid[]))", rows).await
 }
 
-/// If a group with this stamp can begin with transactions that the truncate had seen, returns the others.
+/// The part of the group with this stamp that the truncate had not seen; `None` unless the truncate had seen only the
+/// beginning of the group's span.
 fn unseen_part_of_group(target: &Target<'_>, stamp: RowVersion) -> Option<(Stamp, Span)> {
     let RowVersion { origin, commit_time, .. } = stamp;
     let group = target.recent.history().span_at(origin, commit_time)?;

@@ -43,7 +43,7 @@ use skipped::SkippedTransactions;
 
 /// The most tables that a transaction in a run can change.
 const TABLES_MAX: usize = 8;
-/// One call is running, one is queued, and one is being sent.
+/// The maximum number of calls in flight: one is running, one is queued, and one is being sent.
 const CALLS_IN_FLIGHT_MAX: usize = 3;
 
 /// Collects and sends runs, and owns their procedures.
@@ -208,7 +208,8 @@ impl RunWriter {
         }
     }
 
-    /// Nothing may follow user code in the pipeline: if it fails, it may have replaced prepared statements.
+    /// Waits for a run that executes user code. No statement may follow the run in the pipeline, because user code that
+    /// fails may have replaced prepared statements.
     async fn await_owner_run(
         &mut self,
         pipeline: &mut Pipeline<'_>,
@@ -312,7 +313,7 @@ async fn create_procedure(pipeline: &mut Pipeline<'_>, procedure: &Procedure) ->
 }
 
 /// The statements of a transaction and the settings that they need, if all its tables have plans and it does nothing
-/// unusual. There are none if all its rows are skipped.
+/// unusual. The list of statements is empty if all rows of the transaction are skipped.
 fn statements<'f>(
     pipeline: &Pipeline<'_>,
     frame: &'f Frame,

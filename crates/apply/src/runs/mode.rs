@@ -11,13 +11,14 @@ const OWNER_SKIPS_MAX: u32 = 8;
 /// The recent results of runs.
 #[derive(Default)]
 pub(crate) struct RunMode {
-    /// The first transaction of an apply worker is applied individually, because it may have failed before.
+    /// Whether the apply worker is past its first transaction. That transaction is applied individually, because it may
+    /// have failed before.
     has_started: bool,
-    /// The transactions through this LSN are not grouped, because an unknown one of them has failed.
+    /// The transactions through this LSN are not grouped, because one of them has failed and it is unknown which.
     ungrouped_through: Lsn,
     /// How many runs have failed for a reason other than a conflict.
     failed_runs: u32,
-    /// How many transactions with user code follow the last run individually, and how many of them are left.
+    /// How many transactions with user code are applied individually after the last run: in total, and remaining.
     owner_skips: (u32, u32),
 }
 
@@ -31,7 +32,7 @@ impl RunMode {
         self.has_started && self.failed_runs < FAILED_RUNS_MAX
     }
 
-    /// Whether the transaction at `lsn` must have a run to itself.
+    /// Whether the transaction at `lsn` must be the only transaction in its run.
     pub(crate) fn is_ungrouped(&self, lsn: Lsn) -> bool {
         lsn <= self.ungrouped_through
     }

@@ -14,7 +14,7 @@ use crate::plan::shape::{RowChange, Shape, ValueSource};
 
 /// The most statements that a transaction in a run can have.
 pub(super) const STATEMENTS_MAX: usize = 32;
-/// The limit if the procedure contains each statement separately.
+/// The maximum number of statements if the procedure contains each statement separately.
 const EACH_MAX: usize = 8;
 
 /// How many arrays a procedure can take: PostgreSQL allows 100 arguments, and three are not arrays.
@@ -40,7 +40,7 @@ pub(super) struct TransactionShape {
 }
 
 impl TransactionShape {
-    /// `None` if no procedure can apply the transaction.
+    /// The shape of a transaction; `None` if no procedure can apply the transaction.
     pub(super) fn of(statements: &[Statement<'_>], plans: &[Plan]) -> Option<Self> {
         let shape = |statement: &Statement<'_>| {
             Some((statement.plan, RowChange::of(&statement.change)?.shape()))
@@ -146,7 +146,7 @@ impl Procedure {
         arrays
     }
 
-    /// Whether the server can create it.
+    /// Whether the server can create the procedure.
     pub(super) fn is_possible(&self) -> bool {
         self.arrays().len() <= ARRAYS_MAX
     }
@@ -159,7 +159,7 @@ impl Procedure {
         format!("call pg_synapsedb.{}($1::pg_lsn, $2::text{places}, 0)", self.call)
     }
 
-    /// The statement that creates it.
+    /// The statement that creates the procedure.
     pub(super) fn create_sql(&self, plans: &[Plan]) -> String {
         let body = match self.shape.form {
             ProcedureForm::Each => self.each(plans),

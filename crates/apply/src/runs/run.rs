@@ -49,7 +49,7 @@ impl Statement<'_> {
 
 /// The array arguments for the rows of one of a procedure's statements.
 struct RowArrays {
-    /// One for each value of the statement.
+    /// One array for each value of the statement.
     values: Vec<Array>,
     /// The number of rows now, and at the end of the last transaction.
     count: u32,
@@ -142,7 +142,7 @@ pub(super) struct Run {
     lsns: Array,
     /// The commit time of each transaction that ends a group, and NULL for the others.
     times: Array,
-    /// Used if the transactions run separately.
+    /// The bound of each transaction. Sent only if the transactions run separately.
     bounds: Array,
     /// The writer's settings, which all transactions of the run share.
     pub(super) settings: Option<WriterSettings>,

@@ -19,7 +19,7 @@ const TRANSACTIONS_MAX: u64 = 256;
 #[derive(Default)]
 pub(super) struct SkippedTransactions {
     count: u64,
-    /// The last transaction that was skipped at all.
+    /// The most recently skipped transaction, whether or not its position has been sent.
     pub(super) last: Lsn,
     last_time: Timestamp,
 }
@@ -39,14 +39,15 @@ impl SkippedTransactions {
             Self { count: self.count + 1, last: header.commit_lsn, last_time: header.commit_time };
     }
 
-    /// The next transaction is about to be sent, and its position includes them.
+    /// Counts the skipped transactions as applied. The next transaction is about to be sent, and its position covers
+    /// them.
     pub(super) fn merge(&mut self, pipeline: &Pipeline<'_>) {
         if !self.is_empty() {
             pipeline.recent.node.metrics.applied(std::mem::take(&mut self.count), 0);
         }
     }
 
-    /// Sends one commit for all of them.
+    /// Sends one commit for all skipped transactions.
     pub(super) fn send(&mut self, pipeline: &mut Pipeline<'_>) -> ApplyResult<()> {
         if self.is_empty() {
             return Ok(());

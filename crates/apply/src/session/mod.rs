@@ -73,9 +73,9 @@ pub(crate) enum Purpose {
 pub(crate) struct Outcome {
     /// The transaction, or the last transaction of a run.
     pub(crate) commit_lsn: Lsn,
-    /// More than one only for a run.
+    /// The number of transactions, which exceeds one only for a run.
     pub(crate) transactions: u64,
-    /// After an error, all later transactions fail their check of the commit order.
+    /// The server's error, if any. After an error, all later transactions fail their check of the commit order.
     pub(crate) error: Option<ServerError>,
     /// The index of the DDL statement that failed, if any.
     pub(crate) failed_ddl: Option<usize>,
@@ -147,7 +147,7 @@ struct OwnerCode {
 pub(crate) struct StatementResult {
     /// The returned rows, in text form unless [`ApplySession::request_binary_results`] was called.
     pub(crate) rows: Vec<Vec<Option<Bytes>>>,
-    /// The rows that it affected.
+    /// The number of rows that the statement affected.
     pub(crate) affected: u64,
 }
 
@@ -203,7 +203,8 @@ impl ApplySession {
         self.owner_code.in_flight = true;
     }
 
-    /// Announces that the statement is sent next, and returns it as it must run in the open transaction.
+    /// Records that an owner statement is sent next, and returns the statement in the form that the open transaction
+    /// needs.
     pub(crate) fn owner_statement(&mut self, statement: OwnerStatement) -> OwnerStatement {
         (self.owner_code.in_flight, self.owner_code.unfinished) = (true, true);
         if self.owner_code.immediate { statement } else { statement.deferred() }
@@ -344,7 +345,8 @@ impl ApplySession {
             .map_err(|error| ApplyError::failed(lsn, Cause::Server(error.into())))
     }
 
-    /// Runs a statement for one change of the transaction at `lsn`, and attributes an error to either of them.
+    /// Runs a statement for one change of the transaction at `lsn`. An error is attributed either to the change or to
+    /// the whole transaction.
     pub(crate) async fn run_for_change(
         &mut self,
         lsn: Lsn,

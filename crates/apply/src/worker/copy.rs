@@ -23,7 +23,7 @@ impl ApplyWorker<'_> {
             return Ok(true);
         }
         self.flush().await?;
-        // An earlier copy whose outcome was lost with a failed transaction.
+        // Release the claim of an earlier copy whose outcome was lost when a transaction failed.
         self.pipeline.set_copy(None);
         self.pipeline.input.feed().whole().await?;
         if !self.admit_unless_orphan(first).await? {
@@ -36,7 +36,7 @@ impl ApplyWorker<'_> {
             self.recent.branches.claim(gid.clone(), self.pipeline.session.pid).await,
         );
         let is_known = claim.is_prepared() || self.is_known_to_server(&gid).await?;
-        // In this order: a transaction is visible before it leaves pg_prepared_xacts.
+        // The order of the checks matters: a transaction is visible before it leaves pg_prepared_xacts.
         if claim.is_prepared() || is_known && server::is_prepared(node, &gid).await? {
             self.commit_prepared(claim, first, &header).await?;
         } else if is_known

@@ -294,9 +294,9 @@ impl<'a> ApplyWorker<'a> {
         }
     }
 
-    /// An origin whose commits wait for a quorum sends each transaction immediately. Those commits do not wait for the
-    /// apply, so transactions gather here instead and are applied in groups. An idle stream is not delayed,
-    /// and neither is any stream while votes may wait for it, or a transaction does.
+    /// Waits briefly so that transactions accumulate and can be applied in groups. An origin whose commits wait for a
+    /// quorum sends each transaction immediately, but those commits do not wait for the apply. There is no delay if the
+    /// stream is idle, if votes may be waiting for the stream, or if a transaction is waiting for it.
     async fn let_transactions_gather(&mut self) -> ApplyResult<()> {
         let node = &self.recent.node;
         let until = self.resumed + Duration::from_millis(node.config.gather_max_ms);

@@ -27,7 +27,7 @@ const GOODBYE: u8 = 3;
 /// The contents of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// For foca.
+    /// A SWIM message, which is passed to foca.
     Swim(Bytes),
     /// The sender is alive and reports its state.
     Heartbeat(Heartbeat),

@@ -59,7 +59,7 @@ impl Roster {
         }
     }
 
-    /// Returns whether the change warrants an immediate heartbeat.
+    /// Updates this node's facts. Returns whether the change warrants an immediate heartbeat.
     pub(super) fn publish(&mut self, facts: Facts) -> bool {
         let urgent =
             |facts: &Facts| (facts.postgres_ready, facts.clock_set_back, facts.short_of_space);
@@ -68,12 +68,12 @@ impl Roster {
         urgent
     }
 
-    /// Returns whether the fault has changed.
+    /// Sets or clears a fault of this node. Returns whether the fault has changed.
     pub(super) fn report(&mut self, fault: Fault, is_there: bool) -> bool {
         if is_there { self.faults.insert(fault) } else { self.faults.remove(&fault) }
     }
 
-    /// Returns whether the fault has changed.
+    /// Records the disk's sync times, and sets or clears the disk fault. Returns whether the fault has changed.
     pub(super) fn report_disk(&mut self, times: Option<SyncTimes>, has_failed: bool) -> bool {
         self.facts.disk = times;
         self.report(Fault::Disk, has_failed)

@@ -15,7 +15,7 @@ use super::Config;
 use super::instance::AgentInstance;
 use crate::runtime::tick;
 
-/// Two steps of [`tick`].
+/// The margin by which the probe period must exceed the round trip for timers to be coalesced: two steps of [`tick`].
 const COALESCING_MARGIN_MS: u64 = 100;
 
 /// The SWIM protocol of this node.

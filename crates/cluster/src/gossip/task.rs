@@ -156,7 +156,7 @@ impl Task {
         Ok(())
     }
 
-    /// Returns whether the state of a member may have changed.
+    /// Handles a batch of pending datagrams. Returns whether the state of a member may have changed.
     fn receive(&mut self, socket: &UdpSocket) -> bool {
         let mut has_news = false;
         let mut bytes = std::mem::take(&mut self.datagram);
@@ -172,7 +172,8 @@ impl Task {
         has_news
     }
 
-    /// Returns false for a heartbeat of a live member, which changes no state.
+    /// Handles one datagram. Returns false if it was dropped or is a heartbeat of a live member, which changes no
+    /// state.
     fn take(&mut self, datagram: &[u8]) -> bool {
         let Some((sender, message)) = self.filter.take(datagram, unix_us()) else { return false };
         let state = self.shared.views.borrow().members.get(&sender).map(|member| member.state);
@@ -347,7 +348,8 @@ async fn follow_name(
     }
 }
 
-/// Whether `node` reports this node's heartbeats. After it has moved, its own heartbeats still arrive here.
+/// Whether `node` reports that it receives this node's heartbeats. The heartbeats of `node` do not prove that, because
+/// they still arrive here after `node` has changed its address.
 fn receives_heartbeats(shared: &Shared, node: NodeId) -> bool {
     let view = shared.views.borrow();
     let age_ms = view.members.get(&node).and_then(|member| member.hears.get(&shared.me));

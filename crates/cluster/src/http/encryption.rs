@@ -29,7 +29,7 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// `encrypted` is set when a handshake has succeeded.
+    /// Wraps an accepted connection. `encrypted` is set when a TLS handshake has succeeded.
     pub(super) fn new(
         stream: TcpStream,
         acceptor: Option<TlsAcceptor>,

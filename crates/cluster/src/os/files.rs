@@ -34,7 +34,8 @@ pub fn rewrite_atomic(path: &Path, bytes: &[u8]) -> Result<()> {
     })
 }
 
-/// `prepare` receives the new file while it is empty and private, and returns its permissions.
+/// Replaces a file atomically. `prepare` receives the new file while it is empty and private, and returns the
+/// permissions for the file.
 fn replace(
     path: &Path,
     bytes: &[u8],

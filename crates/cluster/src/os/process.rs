@@ -50,7 +50,7 @@ impl Process {
         started(self.pid) == Some(self.started)
     }
 
-    /// Whether a signal has stopped it; a debugger does not count.
+    /// Whether a signal has stopped the process. A stop by a debugger does not count.
     pub fn is_stopped(&self) -> bool {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('T'))

@@ -136,7 +136,7 @@ impl Link {
         }
     }
 
-    /// The connection of the data runtime, which ends with `main`. It is opened in the background.
+    /// The connection of the data runtime, which is opened in the background and closed together with `main`.
     fn data_connection(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -255,7 +255,7 @@ struct Connection {
     in_flight: Semaphore,
     pending: Mutex<PendingCalls>,
     next: AtomicU64,
-    /// Both connections to a peer share it.
+    /// When the last frame was received. Both connections to a peer share this time.
     received: Arc<Mutex<Instant>>,
     closed: CancellationToken,
     data: Mutex<DataConnection>,

@@ -186,7 +186,7 @@ pub enum CallError {
 /// A boxed future.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send + 'static>>;
 
-/// A handler runs on the runtime on which it was registered.
+/// A handler and the runtime on which it was registered. The handler runs on that runtime.
 type Service<H> = (Arc<H>, tokio::runtime::Handle);
 type CallHandler = Service<dyn Fn(NodeId, Bytes) -> BoxFuture<Result<Bytes, String>> + Send + Sync>;
 type StreamHandler = Service<dyn Fn(PeerStream) -> BoxFuture<()> + Send + Sync>;
@@ -526,7 +526,8 @@ impl Handle {
         self.shared.local_address
     }
 
-    /// Whether nothing, not even a late response, has been received from a peer since a call. Calls may still reach it.
+    /// Whether nothing, not even a late response, has been received from a peer since the time `called`. Calls may
+    /// still reach the peer.
     pub fn is_silent_since(&self, node: NodeId, called: std::time::Instant) -> bool {
         self.link(node).is_ok_and(|link| link.is_silent_since(&self.shared, called.into()))
     }

@@ -31,7 +31,7 @@ impl RoundTrip {
         if is_rising || samples.len() < SAMPLES { CONFIRMATION_INTERVAL } else { INTERVAL }
     }
 
-    /// Zero before the first measurement.
+    /// The estimated round-trip time; zero before the first measurement.
     pub(super) fn estimate(&self) -> Duration {
         self.0.lock().iter().copied().min().unwrap_or_default()
     }

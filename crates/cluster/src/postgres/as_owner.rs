@@ -134,7 +134,7 @@ pub fn array<T: AsRef<str>>(elements: impl IntoIterator<Item = Option<T>>) -> St
     array.finish()
 }
 
-/// Builds the same element by element.
+/// Builds the text form of a one-dimensional array, element by element.
 #[derive(Default)]
 pub struct TextArray(String);
 

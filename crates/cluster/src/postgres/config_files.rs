@@ -14,7 +14,7 @@ const MAIN_FILE: &str = "postgresql.conf";
 const AUTO_FILE: &str = "postgresql.auto.conf";
 /// The characters that can follow the name of a setting.
 const NAME_ENDS: [char; 4] = [' ', '\t', '=', '\''];
-/// The start of a file that only allows a copy to recover.
+/// The first line of a temporary `postgresql.conf`, which serves only for the recovery of a copy.
 const PLACEHOLDER: &str =
     "# The source server has configuration files outside its data directory.\n";
 /// The prefixes of the settings with which a copy would use the files, the addresses or the WAL archive of its source.
@@ -35,7 +35,8 @@ const SOURCE_SETTINGS: [&str; 15] = [
     "restore_command",
     "unix_socket_",
 ];
-/// In `postgresql.auto.conf`, the agent has set this for the durability classes, so it is kept there.
+/// The setting that is disabled in every file except `postgresql.auto.conf`, where the agent has set it for the
+/// durability classes.
 const STANDBY_NAMES: [&str; 1] = ["synchronous_standby_names"];
 /// The settings that name the files for TLS, with their defaults.
 const TLS_FILES: [(&str, &str); 5] = [
@@ -164,7 +165,7 @@ fn included_files(line: &str, file: &Path, root: &Path) -> Option<Vec<PathBuf>> 
     files.filter(|file| file.extension().is_some_and(|it| it == "conf")).map(inside).collect()
 }
 
-/// Preserves the file's owner. An interrupted copy is discarded, so the write need not be atomic.
+/// Overwrites a file, preserving its owner. An interrupted copy is discarded, so the write need not be atomic.
 fn overwrite(file: &Path, text: &[u8]) -> Result<()> {
     fs::write(file, text)
         .and_then(|()| fs::File::open(file)?.sync_all())

@@ -32,7 +32,8 @@ pub struct SourceServer {
     pub major: u32,
 }
 
-/// Each attempt uses a new directory, so that late writes of a killed attempt cannot affect the next attempt.
+/// The configuration for an unfinished copy. Each attempt uses a new directory, so that late writes of a killed attempt
+/// cannot affect the next attempt.
 pub fn partial(config: &Config) -> Config {
     let name = format!("{PARTIAL_COPY}{}", uuid::Uuid::new_v4().simple());
     Config {

@@ -83,12 +83,13 @@ pub(super) async fn monitor(
     Ok(())
 }
 
-/// A private server has no TCP socket.
+/// Whether the server must use TLS. A private server does not, because it has no TCP socket.
 fn applies(config: &Config) -> bool {
     config.tls.required && !config.listen.is_empty()
 }
 
-/// The file is outside the data directory, which keeps the key out of backups and of copies for other nodes.
+/// The path of the server's certificate and key. The file is outside the data directory, which keeps the key out of
+/// backups and out of copies for other nodes.
 fn certificate_file(config: &Config) -> PathBuf {
     config.socket_dir.join(format!("server-{}.pem", config.port))
 }

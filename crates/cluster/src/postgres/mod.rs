@@ -132,7 +132,8 @@ pub struct Config {
     pub probe_timeout_ms: u64,
     /// How many probes in a row may fail before the server counts as down.
     pub probe_failures_max: u32,
-    /// When a starting server is reported as down, and how long the recovery of a copy may stall, in milliseconds.
+    /// How long a server may take to start before it is reported as down, and how long the recovery of a copy may
+    /// stall, in milliseconds.
     pub start_timeout_ms: u64,
     /// How long a fast shutdown may stall before an immediate one, in milliseconds (managed).
     pub stop_timeout_ms: u64,
@@ -313,7 +314,7 @@ impl Handle {
         Self { local: Arc::new(self.local.in_database(name)), admin_verifier: None, ..self.clone() }
     }
 
-    /// The handle for work that fails with its login, such as a backup. Its logins have the timeout of [`target`].
+    /// The handle for operations that fail if a login fails, such as a backup. Logins have the timeout of [`target`].
     #[must_use]
     pub fn for_operations(&self) -> Self {
         let connect_timeout_ms = self.operation_login_timeout_ms;

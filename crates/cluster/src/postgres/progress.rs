@@ -36,7 +36,7 @@ struct Sampler {
 }
 
 impl ServerMonitor {
-    /// The server need not be running yet.
+    /// Creates a monitor. The server need not be running yet.
     pub fn new(data_dir: &Path) -> Self {
         Self {
             data_dir: data_dir.to_owned(),
@@ -94,7 +94,8 @@ impl Sampler {
         self.last = now;
     }
 
-    /// The end of a description. Only the step changes while files are synced.
+    /// The suffix of a progress message: the data read and written, and the step. While files are synced, only the step
+    /// changes.
     fn describe(&self) -> String {
         let bytes = self.last.values().filter_map(|usage| usage.transferred_bytes);
         let (read, written) = bytes.fold((0_u64, 0_u64), |sum, one| (sum.0 + one.0, sum.1 + one.1));

@@ -28,7 +28,7 @@ const STOPPED_LOOKS: u32 = 3;
 /// A running postmaster.
 pub(super) struct Server {
     process: Process,
-    /// `None` when it was adopted.
+    /// The child process; `None` if the server was adopted.
     child: Option<Child>,
     /// The end of the log when the server was started.
     log_from: u64,

@@ -16,11 +16,11 @@ use crate::runtime::tick;
 
 /// The polling interval while the server starts.
 const STARTING_POLL: Duration = Duration::from_millis(100);
-/// A server that was ready for this long has not failed to start.
+/// If a server was ready for longer than this before it exited, the restart backoff is reset.
 const STABLE: Duration = Duration::from_secs(30);
 /// The number of consecutive failed starts that are reported as one start failure.
 const FAILED_STARTS: u32 = 3;
-/// Parts of the startup errors that another process causes, whatever the parameters are.
+/// Substrings of the startup errors that are caused by another process, not by the server's parameters.
 const CONFLICTS: [&str; 4] =
     ["still in use", "old server processes", "lock file", "TCP/IP sockets"];
 

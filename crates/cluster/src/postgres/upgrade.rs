@@ -67,7 +67,8 @@ pub fn copy(
     succeeded("pg_resetwal", &command.output().context("could not run pg_resetwal")?)
 }
 
-/// `pg_upgrade` requires equal `initdb` options, and the copy of an attached server has those of its source.
+/// Makes the storage options of the new server match the old server. `pg_upgrade` requires equal `initdb` options, and
+/// the copy of an attached server has the options of its source.
 fn match_storage(
     old: &Config,
     new: &Config,

@@ -118,7 +118,7 @@ async fn submit(shared: &Arc<Shared>, proposals: Vec<Proposal>) -> Result<()> {
     }
     let request = Request { id: Uuid::nil(), command: Command::Decide { proposals } };
     let mut written = std::pin::pin!(shared.raft.client_write(request));
-    // While this node leads, a second entry could not overtake the first.
+    // Keep waiting while this node is the leader, because a second entry could not overtake the first.
     loop {
         if let Ok(result) = timeout(limit, &mut written).await {
             return result.map(drop).context("could not write the entry");

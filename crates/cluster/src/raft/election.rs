@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::{Shared, network};
 use crate::runtime::tick;
 
-/// A member that declines leadership waits this much longer. It must still run if no other member has its log.
+/// The additional election delay of a member that declines leadership. The member must still become a candidate if no
+/// other member's log is up to date.
 const DECLINED_MS: u64 = 5_000;
 
 /// This member's contact with leaders and candidates.

@@ -35,7 +35,7 @@ impl Journal {
     pub(super) fn start(path: &Path) -> Result<Self> {
         let file = File::options().write(true).create(true).truncate(false).open(path)?;
         if file.metadata()?.len() < FILE_BYTES as u64 {
-            // First, so that a file of full length also has a durable name.
+            // Sync the directory first, so that a file of full length also has a durable name.
             File::open(path.parent().context("the path has no directory")?)?.sync_all()?;
             // After one large write, the kernel could cache the file in large pages, and write a whole page per sync.
             for offset in (0..FILE_BYTES).step_by(BLOCK_BYTES) {

@@ -116,7 +116,8 @@ impl RaftLogStorage<TypeConfig> for Log {
         let last = entries.last().cloned();
         let first = entries.first().map_or(u64::MAX, |entry| entry.log_id.index);
         self.latest.lock().retain(|entry| entry.log_id.index < first);
-        // Other entries are followed by a commit of the state anyway. Below this level, the agent can be downgraded.
+        // Only decisions use the journal, because other entries are followed by a commit of the state anyway. Below
+        // this protocol level the journal is not used, because the agent can still be downgraded.
         if entries.iter().all(holds_decisions) && self.state.borrow().level >= Level::GAPS {
             self.store.append_to_journal(entries).await?;
         } else {

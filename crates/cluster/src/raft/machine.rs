@@ -304,7 +304,7 @@ pub(super) fn holds_decisions(entry: &Entry) -> bool {
     matches!(&entry.payload, EntryPayload::Normal(Request { command: Command::Decide { .. }, .. }))
 }
 
-/// The commands for the decision log that the entries amount to in `state`.
+/// Converts the proposals in the entries to commands for the decision log, given the cluster state `state`.
 fn decision_commands(
     entries: impl IntoIterator<Item = Entry>,
     state: &ClusterState,

@@ -144,8 +144,9 @@ impl Client {
 }
 
 impl RaftNetwork<TypeConfig> for Client {
-    /// openraft makes one call per follower at a time, so a heartbeat would delay a new entry by up to a round trip.
-    /// The heartbeat is then reported as lost. This happens at most once for each entry that the follower has.
+    /// Sends entries or a heartbeat. openraft makes one call per follower at a time, so a pending heartbeat would delay
+    /// a new entry by up to a round trip. Such a heartbeat is abandoned and reported as lost. This happens at most once
+    /// for each entry that the follower has.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,

@@ -66,7 +66,8 @@ struct Owner {
 }
 
 const FORMAT: u32 = 1;
-/// The format while the file is incomplete without the journal. Releases that would ignore the journal refuse it.
+/// The format number while the file is incomplete without the journal. Releases that would ignore the journal refuse
+/// this format.
 const JOURNALED_FORMAT: u32 = 2;
 
 /// The open file.

@@ -22,7 +22,7 @@ pub(crate) struct ChangeSet {
 }
 
 impl ChangeSet {
-    /// `None` if a value has no text form.
+    /// Builds the set from change messages. Returns `None` if a value has no text form.
     pub(crate) fn new(plan: &Plan, messages: &[Bytes]) -> Option<Self> {
         let mut old_rows = TextArray::default();
         // For each row, the message with its final values.
@@ -61,7 +61,7 @@ impl ChangeSet {
         })
     }
 
-    /// The parameters of its statement.
+    /// The parameters of the statement that applies the set.
     pub(crate) fn parameters(&self) -> Vec<Parameter<'_>> {
         self.arrays.iter().map(|array| Parameter::Text(array.as_bytes())).collect()
     }

@@ -12,10 +12,10 @@ use crate::plan::column::PlanColumn;
 use crate::plan::element::Element;
 use crate::plan::shape::ValueSource;
 
-/// A column that identifies rows, and its position among those.
+/// A column that identifies rows, and its position among the identifying columns.
 type KeyColumn<'p> = (usize, &'p PlanColumn);
 
-/// The same in an index, with the index's equality.
+/// An identifying column that is part of an index, with its position and the index's equality.
 type IndexColumn<'p> = (usize, &'p PlanColumn, Option<&'p Equality>);
 
 /// The condition that `t` is one of the rows with the given values, whose parameter numbers start at `first`.

@@ -88,8 +88,8 @@ impl PolicyResolver {
         Ok((!is_recheck || !known.is_superseded()).then_some(known))
     }
 
-    /// Another worker may have recorded a write and found no conflict, but not have committed yet. That worker will not
-    /// notice the open transaction, so the row is rechecked after its commit.
+    /// Records the writes that another worker has found free of conflicts, but may not have committed yet. That worker
+    /// will not notice the open transaction, so the row is rechecked after the worker's commit.
     fn record_pending_writes(&mut self, target: &Target<'_>, writes: &[KnownWrite]) {
         let incoming = target.incoming();
         let visible = target.recent.node.applied.visible();
@@ -116,7 +116,7 @@ pub(super) async fn await_visible(target: &Target<'_>, known: &KnownWrites) -> C
     }
 }
 
-/// Fails if a local session wrote the row before it was inserted here. From then on, the row is locked.
+/// Fails if a local session wrote the row before this worker inserted it. After the insert, the row is locked.
 pub(super) async fn ensure_no_new_writes(
     target: &mut Target<'_>,
     row: Digest,

@@ -16,7 +16,7 @@ use crate::row_by_row::writer::RowWriter;
 
 const DETAIL: &str = "resolved during point-in-time recovery, without the conflict history";
 
-/// Returns false if the change remains to be applied by its commit timestamp.
+/// Resolves a change of a restored stream. Returns false if the caller must still apply it by its commit timestamp.
 pub(crate) async fn resolve_restored(
     target: &mut Target<'_>,
     rows: &mut RowWriter,
@@ -131,7 +131,7 @@ async fn log_restored(target: &mut Target<'_>, conflict: Conflict<'_>) -> Change
     log_conflict(target, conflict.detail(DETAIL)).await
 }
 
-/// Values in different formats cannot be compared.
+/// Whether the local value differs from the old value. False if their formats cannot be compared.
 fn has_changed(old: Value<'_>, local: Value<'_>) -> bool {
     matches!((old, local), (Value::Null | Value::Text(_), Value::Null | Value::Text(_)))
         && old != local

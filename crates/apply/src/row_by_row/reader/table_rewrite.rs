@@ -36,8 +36,8 @@ pub(super) async fn writer_before(
     }
 }
 
-/// Whether the row was copied in a revert of orphans, from a snapshot of which the open transaction had seen
-/// everything. That is the usual case, and saves reading the spools.
+/// Whether a revert of orphans copied the row from a snapshot, and the open transaction had seen every commit in that
+/// snapshot. This is the usual case, and the spools then need not be read.
 async fn has_seen_revert(target: &mut Target<'_>, row: &[Option<Bytes>]) -> ChangeResult<bool> {
     let xmin = [Parameter::Text(text(row, 0)?.as_bytes())];
     let result = target.query(include_str!("sql/revert_snapshot.sql"), &xmin).await?;

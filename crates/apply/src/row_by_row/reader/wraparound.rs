@@ -46,7 +46,7 @@ pub(super) struct WrittenRowCache(HashMap<(String, Stamp, Lsn), WrittenRows>);
 pub(crate) enum Attribution {
     Right,
     Wrong,
-    /// Only if this part of the origin's spool contains the row.
+    /// The reported writer has written the row only if this span of the origin's spool contains the row.
     Uncertain(Stamp, Span),
 }
 
@@ -116,8 +116,8 @@ pub(crate) async fn attribution(
     })
 }
 
-/// The `ctid`s of the rows in a locked table without a key whose `xmin` is in `writers`, but which the span of that
-/// `xmin` has not written.
+/// The `ctid`s of the rows in a locked keyless table whose `xmin` is in `writers`, but that were not written by the
+/// transactions in the spool span of that `xmin`.
 pub(crate) async fn unwritten_keyless_rows(
     target: &mut Target<'_>,
     writers: &HashMap<String, (Stamp, Span)>,
@@ -204,7 +204,8 @@ fn values_digest<'a>(values: impl Iterator<Item = Value<'a>>) -> Option<u64> {
     Some(hasher.finish())
 }
 
-/// `describe` extracts from a relation message what `digest` needs to know about the columns.
+/// Reads the digests of the rows that a span wrote to a table. `describe` extracts from a Relation message the column
+/// information that `digest` needs.
 fn written_rows<C>(
     spools: &[Spool],
     span: Span,

@@ -50,7 +50,8 @@ impl LocalWrites {
             && target.recent.node.expects_stragglers_of(target.source.origin)
     }
 
-    /// Schedules a rewrite of a row that a straggler would replace or delete unseen. Returns whether it did.
+    /// Schedules a rewrite of a row that a straggler would replace or delete without having seen it. Returns whether a
+    /// rewrite was scheduled.
     pub(super) fn defend_row(&mut self, target: &Target<'_>, here: &LocalRow) -> bool {
         let plan = target.plan;
         if !here.concurrent

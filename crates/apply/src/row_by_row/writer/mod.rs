@@ -300,7 +300,8 @@ fn is_future_write(target: &Target<'_>, write: RowVersion) -> bool {
         && write > target.incoming()
 }
 
-/// Ignores a claim that is still to come. For a direct write it counts, because it may hide a concurrent claim.
+/// Returns the claim, unless it belongs to a later transaction of the same origin. For a direct write, such a claim is
+/// returned too, because it may hide a concurrent claim.
 async fn effective_claim(target: &Target<'_>, claim: Option<RowVersion>) -> Option<RowVersion> {
     let claim = claim?;
     (!is_future_write(target, claim) || is_direct_write(target).await).then_some(claim)
@@ -380,7 +381,7 @@ async fn finish_write(
 ) -> ChangeResult<WriteOutcome> {
     let written = match target.query_table(sql, parameters, 0).await {
         Ok(_) => WriteOutcome::Done,
-        // A unique index, or that of an exclusion constraint.
+        // The violation of a unique index or of an exclusion constraint.
         Err(ChangeError::Row { sqlstate: Some(code), reason })
             if matches!(code.as_str(), "23505" | "23P01") =>
         {
