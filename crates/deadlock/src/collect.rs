@@ -93,7 +93,7 @@ async fn backends(agent: &Agent) -> Result<Vec<Backend>> {
     Ok(backends)
 }
 
-/// Omits the branches that wait for nothing on this node.
+/// Converts a branch's report to its state. Returns `None` if the branch waits for nothing on this node.
 fn branch_state(agent: &Agent, branch: BranchReport) -> Option<(Gid, BranchState)> {
     let decisions = agent.cluster().raft.decisions();
     let is_committed = matches!(decisions.borrow().status(&branch.gid), Status::Committed(_));

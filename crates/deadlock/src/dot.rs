@@ -22,7 +22,7 @@ impl Dot {
     }
 }
 
-/// Graphviz interprets backslash sequences and HTML entities in a label.
+/// Quotes and escapes a label, because Graphviz interprets backslash sequences and HTML entities in it.
 fn quote(text: &str) -> String {
     let mut quoted = String::from('"');
     for character in text.chars() {

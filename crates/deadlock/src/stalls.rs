@@ -38,7 +38,7 @@ pub(crate) fn serve(agent: &Arc<Agent>) {
     });
 }
 
-/// Never returns.
+/// Wakes the leader's detector whenever two successive checks find the same work in progress. Never returns.
 pub(crate) async fn watch(agent: &Agent) {
     let mut previous = BTreeSet::new();
     loop {

@@ -15,7 +15,7 @@ const PAUSE: Duration = Duration::from_millis(400);
 /// The time between two collections. Waits that other mechanisms end quickly do not last this long.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(200);
 
-/// Never returns.
+/// Searches for deadlocks after each reported stall, if this node is the Raft leader. Never returns.
 pub(crate) async fn run(agent: &Agent) {
     let mut aborted = Vec::new();
     loop {
@@ -28,7 +28,8 @@ pub(crate) async fn run(agent: &Agent) {
     }
 }
 
-/// Returns the victims that it aborted. An abort takes time, so those of the `previous` search can be found again.
+/// Searches for deadlocks, and returns the aborted victims. An abort takes time, so the victims of the `previous`
+/// search can be found again.
 async fn search(agent: &Agent, previous: &[Victim]) -> Vec<Victim> {
     let first = collect(agent).await;
     if first.stuck().is_empty() {

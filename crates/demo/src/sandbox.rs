@@ -1,4 +1,4 @@
-//! The directory of a demo. A separate process removes it, so that this also happens if the demo is killed.
+//! The directory of a demo. A separate process removes the directory, even if the demo is killed.
 
 use std::io::PipeWriter;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,7 +14,7 @@ use synapsedb_ops::layout::{self, Cluster, ports};
 use synapsedb_ops::supervisor;
 
 const PREFIX: &str = "synapsedb-demo-";
-/// Below the ports that the kernel assigns to outgoing connections.
+/// The candidate port bases, which are below the ports that the kernel assigns to outgoing connections.
 const PORT_BASES: std::ops::Range<u16> = 6700..9800;
 
 /// A directory for a cluster.
@@ -32,7 +32,7 @@ impl Sandbox {
             .join(format!("{PREFIX}{:08x}", rand::random::<u32>()));
         std::fs::create_dir(&dir)
             .with_context(|| format!("could not create {}; set TMPDIR", dir.display()))?;
-        // The servers of root run as another user.
+        // If the demo runs as root, the servers run as another user.
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755))?;
         let (reader, pipe) = std::io::pipe()?;
         let guard = command(&dir)?.arg("guard-demo").arg(&dir).stdin(reader).spawn()?;
@@ -85,7 +85,8 @@ pub fn guard(dir: &Path) -> Result<()> {
     files::remove(dir)
 }
 
-/// The environment may describe a real cluster and its backup store. Ctrl-C does not reach the command.
+/// Builds a `synapsedb` command for the demo's cluster, without the environment variables that may describe a real
+/// cluster and its backup store. Ctrl-C does not reach the command.
 fn command(dir: &Path) -> Result<Command> {
     let mut command = Command::new(own_program()?);
     for (name, _) in std::env::vars_os() {

@@ -1,4 +1,4 @@
-//! The clients of the shop, which place orders at the write endpoint and record what they experience.
+//! The clients of the shop, which place orders at the write endpoint and record the results.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -176,7 +176,8 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    /// Each global transaction waits for a reader on one node, and blocks the reader on the other node.
+    /// Causes a distributed deadlock. Each global transaction waits for a reader on one node, and blocks the reader on
+    /// the other node.
     async fn deadlock(&self) -> Result<()> {
         let (primary, mut pairs) = (self.primary()?.id, Vec::new());
         let lock = |product: i32| format!("select from product where id = {product} for update");
@@ -314,7 +315,7 @@ impl<'a> Demo<'a> {
     }
 }
 
-/// Fails if the query returns no row.
+/// Returns the value of a query. Fails if the query returns no row.
 async fn value(session: &Client, sql: &str) -> Result<String> {
     Ok(session.query_typed_one(&format!("select ({sql})::text"), &[]).await?.try_get(0)?)
 }

@@ -14,7 +14,7 @@ const OVERRIDE: &str = "SYNAPSEDB_BIN";
 #[derive(Clone, Debug)]
 pub struct Binary {
     path: PathBuf,
-    /// Whether the binary's clusters are created the quick way: data in memory, copied from a template where possible.
+    /// Whether clusters are created in quick mode: with data in memory, copied from a template where possible.
     pub(crate) quick: bool,
     /// The script that installs its internal schema in the template of such a cluster.
     pub(crate) schema: Option<fn() -> String>,

@@ -160,7 +160,8 @@ pub(crate) async fn befall(cluster: &Cluster, config: &Config, turn: usize) {
     }
 }
 
-/// Setting a clock back while the node runs would violate an assumption about the host. This clock is merely wrong.
+/// Changes a node's clock offset. The node is stopped while its clock is set back, because doing so on a running node
+/// would violate an assumption about the host. The fault simulates only an inaccurate clock.
 async fn set_clock(node: &Node, before: i64, after: i64) {
     tracing::info!("the clock of node {} from {before} ms to {after} ms ahead", node.number());
     if after >= before {

@@ -22,7 +22,7 @@ pub(crate) struct Clock {
     ahead_ms: AtomicI64,
 }
 
-/// Whether this machine can give a node a clock of its own.
+/// Returns the path of libfaketime, which is required to give a node its own clock.
 ///
 /// # Errors
 /// A prerequisite is missing.

@@ -231,7 +231,7 @@ impl Cluster {
         &self.ports
     }
 
-    /// The binary that runs it.
+    /// The binary that runs the cluster.
     pub fn binary(&self) -> &Binary {
         &self.binary
     }
@@ -239,7 +239,7 @@ impl Cluster {
     /// Waits until a query shows exactly these rows on every node.
     ///
     /// # Panics
-    /// When one of them still shows something else after [`EQUAL_TIMEOUT`].
+    /// When a node still returns other rows after [`EQUAL_TIMEOUT`].
     pub async fn all_show(&self, sql: &str, expected: &[&str]) {
         eventually(&format!("every node shows {expected:?}\n  {sql}"), EQUAL_TIMEOUT, async || {
             for node in &self.nodes {
@@ -253,7 +253,7 @@ impl Cluster {
     /// Waits until a query shows the same rows on every node as it shows on node `number` now.
     ///
     /// # Panics
-    /// When one of them still shows something else after [`EQUAL_TIMEOUT`].
+    /// When a node still returns other rows after [`EQUAL_TIMEOUT`].
     pub async fn all_show_as(&self, number: u16, sql: &str) {
         let rows = self.node(number).rows(sql).await;
         let rows: Vec<_> = rows.iter().map(String::as_str).collect();

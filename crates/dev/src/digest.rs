@@ -12,7 +12,7 @@ const TABLE: &str = include_str!("digest_table.sql");
 /// How many differing rows of a table are shown.
 const SHOWN: usize = 10;
 
-/// Table to "rows|md5", as PostgreSQL quotes the names.
+/// Maps each table name, quoted as in PostgreSQL, to "rows|md5".
 pub type Digest = BTreeMap<String, String>;
 
 /// The digest of every table of the application on a node.

@@ -1,4 +1,4 @@
-//! Waits for a condition, never for a time.
+//! Waits for a condition instead of sleeping for a fixed time.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 /// Whether packets can be dropped here.
 ///
 /// # Errors
-/// Why not: no root, no nftables.
+/// The missing prerequisite: root privileges or nftables.
 pub fn available() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         bail!("cutting off a node or a connection needs root");
@@ -71,7 +71,7 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // Fails while a process is left in it; an empty group costs nothing.
+        // Removal fails while the group contains a process. An empty group costs nothing.
         let _ = fs::remove_dir(&self.folder);
     }
 }
@@ -149,7 +149,7 @@ impl Cut {
         Self::by(table, &rules)
     }
 
-    /// Drops what the agent of `group`, which listens on `own`, exchanges with its peers, which listen on `others`.
+    /// Drops the packets between the agent of `group`, which listens on `own`, and its peers, which listen on `others`.
     ///
     /// # Errors
     /// When nft refuses the rules.

@@ -120,7 +120,7 @@ impl Node {
         self.server = self.server.in_database(name);
     }
 
-    /// The port on which its peers reach its agent.
+    /// The port on which the peers connect to this node's agent.
     pub fn peers_port(&self) -> u16 {
         self.peers
     }
@@ -169,7 +169,7 @@ impl Node {
     /// Starts the agent, which starts or adopts its server. Does not wait until it is ready.
     ///
     /// # Panics
-    /// When it runs already, or cannot be started.
+    /// When the agent is already running, or cannot be started.
     pub fn start(&self) {
         let mut agent = self.agent.lock();
         assert!(agent.is_none(), "the agent of node {} runs already", self.number);
@@ -294,7 +294,7 @@ impl Node {
     /// Pauses the agent (SIGSTOP): its connections stay open, but it does not respond.
     ///
     /// # Panics
-    /// When it does not run.
+    /// When the agent is not running.
     pub fn pause_agent(&self) {
         match self.agent_pid() {
             Some(pid) => process::pause(pid),
@@ -431,7 +431,7 @@ impl Node {
     /// Whether the agent reports that it is ready and has caught up with the other nodes.
     ///
     /// # Errors
-    /// Why not, with the end of its log when it has ended.
+    /// The reason why the agent is not ready, with the end of its log if it has exited.
     pub async fn ready(&self) -> Result<(), String> {
         if let Some(status) = self.ended() {
             let log = self.log_tail();

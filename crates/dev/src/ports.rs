@@ -17,7 +17,7 @@ const COUNT: u16 = 80;
 /// The ports that are recorded in the data files of earlier releases (`it/released.rs`).
 const RELEASED: std::ops::Range<u16> = 25_000..25_100;
 
-/// A port base of our own: the ports of one cluster follow from it, as in `synapsedb up --port-base`.
+/// A reserved port base, from which the ports of one cluster are derived, as in `synapsedb up --port-base`.
 #[derive(Debug)]
 pub struct PortBase {
     base: u16,
@@ -48,7 +48,7 @@ impl PortBase {
         bail!("no port base from {FIRST} on has all its ports free");
     }
 
-    /// The number itself.
+    /// The base port number.
     pub fn get(&self) -> u16 {
         self.base
     }

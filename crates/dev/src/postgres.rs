@@ -20,7 +20,7 @@ use crate::{process, turns};
 const VERSIONS: [u16; 4] = [18, 17, 16, 15];
 /// How long a server may take to start or to stop.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The user that runs servers when we are root, which PostgreSQL refuses to be.
+/// The user that runs the servers if this process is root, because PostgreSQL refuses to run as root.
 pub(crate) const OS_USER: &str = "postgres";
 /// The `pg_hba.conf` of a server on a simulated host, which only the other hosts can reach.
 const HOST_RULES: &str =
@@ -113,7 +113,7 @@ impl Postgres {
         Self::create_and_start(location, name, programs, &settings, password, create).await
     }
 
-    /// `create` gets the data directory and a file with the password.
+    /// Creates and starts a server. `create` receives the data directory and a file with the password.
     async fn create_and_start(
         location: Location<'_>,
         name: &str,

@@ -24,7 +24,8 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
 /// Sends `signal` to the process `pid`; a process that has already exited is not an error.
 pub fn send(pid: u32, signal: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // Fails only when the process is gone, or is not ours: the caller then sees it still running.
+        // Fails only if the process has exited or belongs to another user, in which case the caller finds it still
+        // running.
         let _ = kill_process(pid, signal);
     }
 }

@@ -41,27 +41,27 @@ impl Reaper {
         Ok(reaper)
     }
 
-    /// An agent was started.
+    /// Registers an agent that was started.
     pub fn started(&self, pid: u32) {
         self.tell(&format!("agent {pid}"));
     }
 
-    /// An agent has exited, and its PID may be reused.
+    /// Unregisters an agent that has exited, because its PID may be reused.
     pub fn ended(&self, pid: u32) {
         self.tell(&format!("gone {pid}"));
     }
 
-    /// An nftables table is about to be created.
+    /// Registers an nftables table that is about to be created.
     pub fn table(&self, name: &str) {
         self.tell(&format!("table {name}"));
     }
 
-    /// A control group was created.
+    /// Registers a control group that was created.
     pub fn group(&self, folder: &Path) {
         self.tell(&format!("group {}", folder.display()));
     }
 
-    /// A network namespace is about to be created. Its processes are killed when it is removed.
+    /// Registers a network namespace that is about to be created. Its processes are killed when it is removed.
     pub fn namespace(&self, name: &str) {
         self.tell(&format!("namespace {name}"));
     }
@@ -76,7 +76,7 @@ impl Reaper {
         self.tell("keep");
     }
 
-    /// Everything has been stopped cleanly, so nothing is left to do.
+    /// Notifies the reaper that everything has been stopped cleanly, so no cleanup is needed.
     pub fn finish(&self) {
         self.tell("done");
         self.clean_up();

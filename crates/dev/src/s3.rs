@@ -214,7 +214,7 @@ pub struct Moto {
 }
 
 impl Moto {
-    /// Starts the one that `SYNAPSEDB_TEST_MOTO` names, if any, with a bucket.
+    /// Starts the `moto_server` that `SYNAPSEDB_TEST_MOTO` names, if any, with a bucket.
     ///
     /// # Errors
     /// `moto_server` cannot be run.

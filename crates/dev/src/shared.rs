@@ -97,7 +97,8 @@ impl Shared {
         nodes: u16,
         configure: impl FnOnce(&Cluster),
     ) -> Borrowed {
-        // This precedes the lock on the cell: the creator of the cluster must not wait for a test that waits for it.
+        // Take the turn before locking the cell. Otherwise the creator of the cluster could wait for a test that is
+        // waiting for the cluster.
         turns::take();
         let mut turn = self.cell.lock().await;
         if let Some(lent) = turn.as_ref().filter(|lent| !lent.is_spoilt.load(Ordering::Relaxed)) {

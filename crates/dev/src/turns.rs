@@ -30,7 +30,7 @@ struct Tests {
     waiting: BTreeSet<String>,
 }
 
-/// Waits until this thread may run servers. Once it has its turn, it keeps it.
+/// Waits until this thread may run servers. The thread then keeps its turn.
 pub(crate) fn take() {
     TURN.with(|_| ());
 }
@@ -44,7 +44,7 @@ struct Turn {
 impl Turn {
     fn wait() -> Self {
         let max = at_most();
-        // The test runner names the thread of a test after it; other threads have names that may be the same.
+        // The test runner names a test's thread after the test. The names of other threads need not be unique.
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("a test without a name").to_owned();
         let place = format!("{name} {:?}", thread.id());
@@ -55,7 +55,7 @@ impl Turn {
         CHANGED.wait_while(&mut tests, waits);
         tests.waiting.remove(&place);
         tests.running += 1;
-        // There may be room for one more.
+        // Another waiting test may be able to start too.
         CHANGED.notify_all();
         Self { name, began: Instant::now() }
     }

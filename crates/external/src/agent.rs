@@ -65,9 +65,9 @@ pub(crate) struct Parameters {
 pub(crate) struct Context {
     pub(crate) agent: Arc<Agent>,
     pub(crate) request: Request,
-    /// The name of its sessions, and of what it creates.
+    /// The name of the job's sessions, and of the objects that the job creates.
     pub(crate) name: String,
-    /// Sessions use [`Context::remote_login`].
+    /// The connection parameters of the remote server. Sessions use [`Context::remote_login`] instead.
     pub(crate) remote: Config,
     remote_login: OnceCell<Config>,
     pub(crate) local: Config,
@@ -145,7 +145,7 @@ impl Agent {
 }
 
 impl Context {
-    /// `id` is the job of an import or a link.
+    /// Creates the context of the import or link whose job is `id`.
     pub(crate) fn of(agent: &Arc<Agent>, id: &str) -> Result<Self> {
         let table = agent.jobs.table();
         let job =
@@ -158,7 +158,7 @@ impl Context {
         // Without a space in the name, the server treats the session's DDL like that of a user.
         let local = main.in_database(job.database.as_ref().unwrap_or(&main.database)).named(&name);
         let mut remote = settings::pinned(&request.remote()?.named(&name));
-        // Servers before version 14 reject it.
+        // Servers before version 14 reject this setting.
         remote.options.retain(|(setting, _)| setting != "idle_session_timeout");
         Ok(Self {
             agent: agent.clone(),
@@ -221,7 +221,8 @@ impl Context {
         Ok(client::connect(&settings::with(&self.local, &UNLOGGED)).await?)
     }
 
-    /// A cluster has no single position, so its nodes cannot be subscribed to like one server.
+    /// Fails if the remote server is a SynapseDB node. A cluster has no single position, so its nodes cannot be
+    /// subscribed to like one server.
     pub(crate) async fn refuse_cluster(&self, remote: &Client) -> Result<()> {
         let is_node: bool = remote
             .query_one(

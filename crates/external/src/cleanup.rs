@@ -17,7 +17,7 @@ use crate::{import, link};
 pub(crate) const STEP: &str = "clean up";
 /// Takes a job, and drops its objects on the called node.
 const SERVICE: &str = "external.clean_up";
-/// How long the remote server of a finished job is tried.
+/// How long the cleanup of a finished job is retried on the remote server.
 const REMOTE_FOR: Duration = Duration::from_secs(24 * 3600);
 const RETRY: Duration = Duration::from_secs(10);
 
@@ -25,7 +25,7 @@ pub(crate) fn serve(agent: &Arc<Agent>) {
     agent.serve(SERVICE, async |context, ()| here(&context).await);
 }
 
-/// Never returns.
+/// Cleans up after finished jobs. Never returns.
 pub(crate) async fn run(agent: &Arc<Agent>) {
     let (mut tables, mut done) = (agent.jobs.watch(), BTreeSet::new());
     loop {
@@ -83,7 +83,8 @@ pub(crate) async fn finish(context: &Context) -> Result<String> {
     Ok(format!("The replication slot on {} has been dropped.", context.remote.address()))
 }
 
-/// A new link would otherwise use the pglogical nodes of its predecessor while they are being dropped.
+/// Completes the cleanup of the previous link. A new link would otherwise use the pglogical nodes of its predecessor
+/// while they are being dropped.
 pub(crate) async fn finish_earlier_link(agent: &Arc<Agent>, new: &Job) -> Result<()> {
     let table = agent.jobs.table();
     let earlier =
@@ -117,7 +118,8 @@ async fn on_remote(context: &Context) -> Result<()> {
     }
 }
 
-/// Excludes the other agents, and terminates the statements that a canceled step has left running.
+/// Opens a cleanup session, which locks out the other agents and terminates the statements that a canceled step has
+/// left running.
 async fn session(config: &Config) -> Result<Client> {
     let client = client::connect(&config.named("synapsedb_cleanup")).await?;
     let name = quote::literal(&config.application_name);

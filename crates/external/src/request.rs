@@ -12,7 +12,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use synapsedb_pg::Config;
 
-/// The oldest remote server.
+/// The oldest supported major version of the remote server.
 const VERSION_MIN: u32 = 12;
 
 /// The operator's request.

@@ -9,7 +9,7 @@ use synapsedb_pg::client::Client;
 
 use crate::tables::texts;
 
-/// The keys are qualified and quoted names.
+/// Returns the sequences by their qualified and quoted names.
 pub(crate) async fn list(client: &Client) -> Result<BTreeMap<String, Sequence>> {
     let read = async |name: String| {
         let sql = format!(

@@ -7,12 +7,12 @@ use synapsedb_pg::client::Client;
 pub(crate) const NAMES_MAX: usize = 8;
 
 pub(crate) struct Table {
-    /// Qualified and quoted.
+    /// The qualified and quoted name.
     pub(crate) name: String,
     /// The quoted names of the columns that are not generated.
     pub(crate) columns: String,
     pub(crate) pages: u64,
-    /// Includes the TOAST table.
+    /// The size of the table, including its TOAST table.
     pub(crate) bytes: u64,
     /// The quoted columns of the primary key, if that is its replica identity.
     pub(crate) key: Option<String>,
@@ -43,7 +43,7 @@ impl Table {
         Ok(if there == here { Ok(here.0) } else { Err(self.describe_difference(here.0, there.0)) })
     }
 
-    /// Takes the number of rows on each side.
+    /// Describes a table that differs, given the number of rows on each side.
     pub(crate) fn describe_difference(&self, local: i64, remote: i64) -> String {
         match local == remote {
             true => format!("{} (different values)", self.name),

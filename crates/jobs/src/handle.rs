@@ -61,7 +61,7 @@ impl Handle {
         Self { shared }
     }
 
-    /// Registers the code that runs the steps of a kind on this node. On success it returns a message for people.
+    /// Registers the code that runs the steps of a kind on this node. On success it returns a human-readable message.
     ///
     /// A runner must be idempotent: it is called again after a restart and after [`StepError::Retry`], and on another
     /// node if this node is lost. It must return soon after [`Assignment::stopped`]. When the agent stops, its future
@@ -125,7 +125,7 @@ impl Handle {
         self.watch().borrow().clone()
     }
 
-    /// The jobs as they change.
+    /// Subscribes to changes of the jobs.
     pub fn watch(&self) -> watch::Receiver<Arc<JobTable>> {
         self.shared.cluster.raft.jobs()
     }

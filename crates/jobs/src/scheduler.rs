@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) type Gauges = Family<[(&'static str, &'static str); 1], Gauge>;
 
-/// Runs until the future is dropped.
+/// Runs the scheduler until the future is dropped.
 pub(crate) async fn run(handle: &Handle, gauges: &Gauges) {
     let (cluster, mut changes) = (&handle.shared.cluster, handle.watch());
     let mut liveness = Liveness::default();
@@ -39,7 +39,7 @@ pub(crate) async fn run(handle: &Handle, gauges: &Gauges) {
         tokio::select! {
             Ok(()) = changes.changed() => {}
             () = tick::rest(INTERVAL), if !is_idle => {}
-            // Raft has stopped, and with it the agent.
+            // Raft has stopped, so the agent is stopping too.
             else => return,
         }
     }

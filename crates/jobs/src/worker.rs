@@ -20,7 +20,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A step that must stop counts as cancelled after this many temporary failures.
 const RETRIES_AFTER_STOP_MAX: u32 = 30;
 
-/// Runs until the future is dropped, which also drops the runners.
+/// Runs the assigned steps until the future is dropped, which also drops the runners.
 pub(crate) async fn run(handle: &Handle) {
     let mut changes = handle.watch();
     let mut tasks = JoinSet::new();
@@ -38,7 +38,7 @@ pub(crate) async fn run(handle: &Handle) {
         tokio::select! {
             Ok(()) = changes.changed() => {}
             Some(_) = tasks.join_next() => {}
-            // Raft has stopped, and with it the agent.
+            // Raft has stopped, so the agent is stopping too.
             else => return,
         }
     }

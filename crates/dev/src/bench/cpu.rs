@@ -10,8 +10,9 @@ use crate::client::Server;
 /// Clock ticks per second of `/proc/PID/stat`: the same on every Linux of the machines PostgreSQL runs on.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Not on the replication path: every node publishes its own writes, and therefore also decodes the changes that it has
-/// applied. A pglogical subscriber that publishes nothing has no such process.
+/// The label of the receiver's walsender, which is not on the replication path. Every node publishes its own writes,
+/// and therefore also decodes the changes that it has applied. A pglogical subscriber that publishes nothing has no
+/// such process.
 pub(super) const PUBLISHES_TOO: &str = "5 walsender of the receiver";
 
 /// The CPU seconds of each process on the replication path, by part.
@@ -80,7 +81,7 @@ pub(super) fn spent_s(pid: u32) -> Result<f64> {
     Ok(stat(pid, 11..13)? / TICKS_PER_SECOND)
 }
 
-/// The same together with its descendants, including those that have exited.
+/// User and system time of a process and its descendants, including those that have exited.
 pub(super) fn family_spent_s(parent: u32) -> Result<f64> {
     let pids = std::fs::read_dir("/proc")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -96,7 +97,7 @@ pub(super) fn family_spent_s(parent: u32) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// The sum of these fields of `/proc/PID/stat`, counted from the one after the name.
+/// The sum of these fields of `/proc/PID/stat`, counted from the field after the process name.
 fn stat(pid: u32, range: std::ops::Range<usize>) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).with_context(|| format!("read {path}"))?;

@@ -72,7 +72,7 @@ pub(super) enum Large {
 }
 
 impl Large {
-    /// All of them.
+    /// All kinds of large transaction.
     pub(super) const ALL: [Self; 3] = [Self::Insert, Self::Update, Self::Delete];
 
     /// The label that identifies its result.
@@ -183,7 +183,7 @@ async fn mark(session: &Session) -> Result<i64> {
     rows.concat().parse().context("the marker")
 }
 
-/// When the receiver showed the marker.
+/// Waits until the marker is visible on the receiver, and returns that time.
 async fn arrived(receiver: &Server, marker: i64, poll: Duration) -> Result<Instant> {
     let session = receiver.try_session().await?;
     let end = Instant::now() + DRAIN_TIMEOUT;
@@ -203,7 +203,7 @@ async fn shown(session: &Session) -> Result<i64> {
     rows.concat().parse().context("the marker")
 }
 
-/// Both sides must have the same rows, or the result is meaningless.
+/// Checks that both sides have the same rows; otherwise the result is meaningless.
 pub(super) async fn same(system: &System, sql: &str) -> Result<()> {
     let there = system.origin().try_rows(sql).await?;
     for receiver in system.receivers() {

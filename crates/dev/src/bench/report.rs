@@ -169,7 +169,7 @@ impl Report {
     }
 }
 
-/// The median with the least and the largest value.
+/// Formats the median with the minimum and the maximum.
 pub(super) fn spread(values: &[f64]) -> String {
     let Some(median) = median(values) else { return String::new() };
     let least = values.iter().copied().fold(f64::INFINITY, f64::min);

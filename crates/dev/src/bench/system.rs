@@ -177,7 +177,7 @@ async fn prepare(server: &Postgres) -> Result<()> {
     Ok(())
 }
 
-/// The subscription is named after the subscriber. That name is part of the slot name, so it must be unique.
+/// Creates a subscription that is named after the subscriber. The name is part of the slot name, so it must be unique.
 async fn subscribe(subscriber: &Postgres, provider: &Postgres) -> Result<()> {
     let name = &subscriber.server().name;
     let subscribe = format!(

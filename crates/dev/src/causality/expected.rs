@@ -38,7 +38,7 @@ pub(super) struct Tables {
 }
 
 impl Logged {
-    /// From a row of `log.sql`.
+    /// Parses a row of `log.sql`.
     pub(super) fn read(row: &str) -> Result<Self> {
         let columns: Vec<_> = row.split('|').collect();
         let [writer, number, step, kind, key, other, code, tag, kept, committed_us] = columns[..]

@@ -17,7 +17,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// From the rows of [`SQL`].
+    /// Parses the rows of [`SQL`].
     pub(super) fn read(rows: &[String]) -> Result<Self> {
         let mut snapshot = Self::default();
         for row in rows {

@@ -74,8 +74,9 @@ impl Execution {
         target.compare(sandbox.schema()).await
     }
 
-    /// A refused write invalidates the recorded responses. The plain server therefore runs each statement again, and
-    /// keeps its effects only if the cluster has accepted it.
+    /// Runs a scenario on the cluster and the plain server in lockstep. A refused write invalidates the recorded
+    /// responses, so the plain server runs each statement again, and keeps its effects only if the cluster has accepted
+    /// the statement.
     async fn run_in_lockstep(
         &mut self,
         target: &Target,

@@ -32,7 +32,7 @@ pub struct Statistics {
     pub total: Counts,
     wrong_results: usize,
     spurious_errors: usize,
-    /// By the manual's quotation of the message.
+    /// The number of refusals, by the manual's quotation of the message.
     refusals: BTreeMap<String, usize>,
     kinds: BTreeMap<String, Counts>,
     sqlstates: BTreeMap<String, usize>,

@@ -134,7 +134,7 @@ impl Target {
         Ok(try_join_all(self.members.iter().map(Member::incident_counters)).await?.concat())
     }
 
-    /// Omits the agents that do not respond.
+    /// Returns the parallel apply counts, omitting the agents that do not respond.
     pub(super) async fn parallel_apply_usage(&self) -> Usage {
         let mut usage = Usage::default();
         for member in &self.members {

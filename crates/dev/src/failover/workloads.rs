@@ -100,7 +100,8 @@ pub(super) fn anomalies(history: &[Done]) -> [(&'static str, usize); 4] {
     ]
 }
 
-/// In value order, no operation may repeat the previous value, or have ended before an earlier operation began.
+/// Counts the stale register operations. In value order, no operation may repeat the previous value, or have ended
+/// before an earlier operation began.
 fn stale_registers(history: &[Done]) -> usize {
     let mut all: Vec<_> = of(history, Kind::Register).collect();
     all.sort_by_key(|done| done.rows[0][0]);

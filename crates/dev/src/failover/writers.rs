@@ -18,9 +18,9 @@ use crate::machines::{PASSWORD, address};
 
 /// How long a client waits for a new connection, and for a host that is gone, as with `tcp_user_timeout`.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often a response may be late while the host is up, in which case the host must end the wait.
+/// How many timeouts a client tolerates while the host is up, in which case the host must end the wait.
 const WAITS_MAX: usize = 30;
-/// Between two writes.
+/// The pause between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The number of clients that only transfer money, in addition to one client per node that runs every workload.
 const BANKING_CLIENTS: u8 = 4;
@@ -28,7 +28,7 @@ const BANKING_CLIENTS: u8 = 4;
 /// One of the clients.
 #[derive(Clone, Copy)]
 struct Writer {
-    /// The machine that it connects to first.
+    /// The machine that the client connects to first.
     home: u8,
     nodes: u8,
     is_banking: bool,
@@ -63,7 +63,7 @@ struct Shared {
     transfers: AtomicI64,
     /// The machine that is unreachable.
     lost: AtomicU8,
-    /// The machine whose client is to wait before its next COMMIT, and whether it does.
+    /// The machine whose client must pause before its next COMMIT, and whether that client has paused.
     caught: AtomicU8,
     is_caught: AtomicBool,
     /// Incremented when all clients must return to their own nodes.
@@ -88,7 +88,7 @@ impl Writers {
             let network = File::open(site.machines.network(nodes + 1))?;
             let (all, own) = (shared.clone(), log.clone());
             threads.push(std::thread::spawn(move || {
-                // Only this thread's connections originate there.
+                // Only this thread's connections originate in the clients' network namespace.
                 move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(write(writer, &all, &own));

@@ -1,4 +1,4 @@
-//! Several machines on one: network namespaces that are connected by a switch with adjustable latency.
+//! Simulates several machines on one host, as network namespaces connected by a switch with adjustable latency.
 //!
 //! [`HostCluster`] adds disks with latency and power loss, and runs SynapseDB on the machines.
 
@@ -32,7 +32,7 @@ pub const PASSWORD: &str = "not the default";
 pub struct Machines {
     count: u8,
     directory: PathBuf,
-    /// A directory in memory, if there is enough of it.
+    /// A directory in memory, if enough memory is available.
     memory: PathBuf,
     switch: Switch,
     reaper: Reaper,

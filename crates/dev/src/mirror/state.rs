@@ -30,7 +30,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Self; 4] = [Self::Object, Self::Rows, Self::Sequence, Self::Role];
 }
 
@@ -110,7 +110,7 @@ fn objects(dump: &str) -> BTreeMap<String, String> {
     objects.into_iter().filter(|(name, _)| !name.starts_with("EVENT TRIGGER ")).map(text).collect()
 }
 
-/// `TABLE public.t` of the line with which pg_dump introduces an object.
+/// Extracts the type and name, such as `TABLE public.t`, from the line with which pg_dump introduces an object.
 fn heading(line: &str) -> Option<String> {
     let (name, rest) = line.strip_prefix("-- Name: ")?.split_once("; Type: ")?;
     let (kind, rest) = rest.split_once("; Schema: ")?;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Dashboard, Panel};
 
-/// Panels in a row, of Grafana's 24 columns.
+/// The number of panels in a row, which share Grafana's 24 columns.
 const IN_A_ROW: usize = 3;
 const HEIGHT: usize = 8;
 

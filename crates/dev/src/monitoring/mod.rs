@@ -44,7 +44,7 @@ pub struct Dashboard {
     pub name: &'static str,
     /// The human-readable title.
     pub title: &'static str,
-    /// From the top left.
+    /// The panels, starting at the top left.
     pub panels: &'static [Panel],
 }
 

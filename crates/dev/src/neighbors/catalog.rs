@@ -43,7 +43,7 @@ pub(super) struct Kind {
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Impact {
-    /// Not at all, so the event overlaps with events in other databases.
+    /// The event has no effect outside its database, so it overlaps with events in other databases.
     #[default]
     Database,
     /// The event runs alone, and may change the primary.
@@ -78,7 +78,7 @@ pub(super) enum Step {
     Refused(String),
     /// Repeats the steps until all succeed.
     Retry(Vec<Step>),
-    /// Gives automatic actions time to do damage.
+    /// Sleeps, so that a harmful automatic action has time to occur.
     SleepMs(u64),
     /// Runs SQL in a session that stays open until `Release`.
     Hold(String, String),

@@ -34,7 +34,7 @@ impl Node {
     /// Sets the node's own clock immediately, whether or not the node runs.
     ///
     /// # Panics
-    /// When it has none, or the file cannot be written.
+    /// When the node does not have its own clock, or the file cannot be written.
     pub fn set_clock(&self, ahead_ms: i64) {
         self.change_clock(|clock| clock.set(ahead_ms));
     }
@@ -42,7 +42,7 @@ impl Node {
     /// Stops the node's own clock at a Unix time in seconds, until it is set again.
     ///
     /// # Panics
-    /// When it has none, or the file cannot be written.
+    /// When the node does not have its own clock, or the file cannot be written.
     pub fn stop_clock(&self, unix_s: u64) {
         self.change_clock(|clock| clock.stop_at(unix_s));
     }
@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// How far its clock is ahead, if it has one of its own.
+    /// How far the node's clock is ahead, if the node has its own clock.
     pub fn clock_ahead_ms(&self) -> Option<i64> {
         let clock = self.clock.lock();
         clock.as_ref().map(Clock::ahead_ms)

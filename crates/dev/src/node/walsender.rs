@@ -9,15 +9,15 @@ impl Node {
     /// Pauses (SIGSTOP) the server process that reads the WAL for the agent, so that nothing more is decoded.
     ///
     /// # Panics
-    /// When there is none.
+    /// When no such process exists.
     pub async fn pause_decoding(&self) {
         process::pause(self.walsender().await);
     }
 
-    /// Resumes that process.
+    /// Resumes the server process that reads the WAL for the agent.
     ///
     /// # Panics
-    /// When there is none.
+    /// When no such process exists.
     pub async fn resume_decoding(&self) {
         process::send(self.walsender().await, Signal::CONT);
     }

@@ -13,7 +13,7 @@ use super::{NODES, RECOVERY_TIMEOUT, await_healthy};
 use crate::machines::HostCluster;
 use crate::try_eventually;
 
-/// Needs four empty hosts.
+/// Runs the scenario, which requires four empty hosts.
 pub(super) async fn run(
     hosts: &HostCluster,
     older: &Path,

@@ -1,5 +1,5 @@
-//! A cluster of pure nodes, without servers, disks or clocks: its rules against every small history, and in a seeded
-//! world that loses, delays and reorders messages, cuts the network, crashes nodes and sets clocks wrong.
+//! Simulates a cluster of pure nodes, without servers, disks or clocks. Its rules are checked against every small
+//! history, and in a seeded world with lost, delayed and reordered messages, partitions, crashes and wrong clocks.
 
 mod chance;
 #[cfg(test)]

@@ -107,7 +107,7 @@ impl Transaction {
     }
 }
 
-/// A write of the definition.
+/// A write, as the definition of convergence represents it.
 struct Written<'t> {
     transaction: &'t Transaction,
     change: &'t RowChange,

@@ -146,7 +146,7 @@ impl Node {
         Some((version, seen))
     }
 
-    /// A local commit is durable, and with it everything before it.
+    /// Commits a local transaction, which makes that transaction and everything before it durable.
     pub(super) fn commit(&mut self, transaction: &Transaction) {
         self.enter(transaction);
         let spool = self.spools.entry(self.id).or_default();
@@ -241,7 +241,7 @@ impl Node {
         let transactions: Vec<_> =
             spool.transactions.iter().skip(begin).take(BATCH).cloned().collect();
         let all = begin + transactions.len() >= spool.transactions.len();
-        // Only what is durable here will have been seen after a crash too.
+        // The checkpoint reports only durable progress, which still counts as seen after a crash.
         let checkpoint = (all && origin == self.id).then(|| (spool.end(), self.durable.1.clone()));
         Ok(Answer { origin, transactions, checkpoint, acknowledged: self.own_acknowledged() })
     }

@@ -22,7 +22,7 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Without rows.
+    /// Creates a node without rows.
     pub fn new(rules: Rules, forgets_truncated: bool) -> Self {
         Self {
             rules,

@@ -88,7 +88,7 @@ impl Stored {
 }
 
 impl Replica {
-    /// Without rows.
+    /// Creates a replica without rows.
     pub fn new(rules: Rules, breakage: Breakage) -> Self {
         Self { rules, breakage, rows: Durable::default(), known: BTreeMap::new() }
     }

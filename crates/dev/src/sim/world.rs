@@ -324,7 +324,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// A node shows exactly the rows that follow from what it has applied.
+    /// Checks that a node has exactly the rows that follow from the transactions it has applied.
     fn check_rows(&mut self, id: NodeId) -> Result<(), String> {
         self.report.checks += 1;
         let node = &self.nodes[&id];

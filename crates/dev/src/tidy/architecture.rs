@@ -50,7 +50,7 @@ pub(super) fn check(file: &Source) -> Vec<Finding> {
     findings
 }
 
-/// The modules of `core` that a line of `pg` names and may not.
+/// The modules of `core` that a line of `pg` references although they are not allowed.
 fn foreign_words(line: &str) -> impl Iterator<Item = String> {
     let parts = line.split("synapsedb_core::").skip(1);
     parts.flat_map(modules).filter(|word| !PG_MAY_USE.contains(&word.as_str()))
@@ -96,7 +96,7 @@ fn is_component(file: &Source) -> bool {
     is_root && !is_part && file.text.lines().any(names_handle)
 }
 
-/// The root file of every component states where it runs and its invariant.
+/// Checks that the root file of every component states where the component runs and its invariant.
 pub(super) fn components(files: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for face in files.iter().filter(|file| is_component(file)) {
@@ -110,7 +110,7 @@ pub(super) fn components(files: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// Every `.sql` file is included by a Rust file.
+/// Checks that every `.sql` file is included by a Rust file.
 pub(super) fn sql_is_included(files: &[Source]) -> Vec<Finding> {
     let mut included = BTreeSet::new();
     for file in files.iter().filter(|file| file.is_rust()) {

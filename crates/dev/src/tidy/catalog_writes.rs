@@ -34,7 +34,7 @@ pub(super) fn check(file: &Source) -> Vec<Finding> {
     findings
 }
 
-/// An update of `pg_settings` is a supported form of SET.
+/// Whether a word names a system catalog. `pg_settings` is exempt, because updating it is a supported form of SET.
 fn is_catalog(word: &str) -> bool {
     let name = word.trim_start_matches("pg_catalog.");
     word.starts_with("pg_") && !name.contains('.') && name != "pg_settings"

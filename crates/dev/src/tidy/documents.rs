@@ -7,10 +7,10 @@ use super::{Finding, Source};
 /// Where the decision records are.
 const DECISIONS: &str = "docs/decisions/";
 
-/// Paths that mean something on one machine only. In two parts, or this file would be its own finding.
+/// Machine-specific paths. Each is written in two parts, so that the check does not report this file.
 const MACHINE: [&str; 3] = [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/fa", "rm/")];
 
-/// No text names a directory of one machine, nor the home directory of the user who runs the check.
+/// Checks that no text names a machine-specific directory, or the home directory of the user who runs the check.
 pub(super) fn no_machine_paths(file: &Source) -> Vec<Finding> {
     let home = std::env::var("HOME").map(|home| format!("{}/", home.trim_end_matches('/')));
     let home = home.ok().filter(|home| home.len() > 2);
@@ -33,7 +33,7 @@ fn names(line: &str, place: &str) -> bool {
     })
 }
 
-/// The links of the Markdown files lead to files that exist.
+/// Checks that the links in Markdown files point to existing files.
 pub(super) fn links(files: &[Source]) -> Vec<Finding> {
     let exists = |path: &str| {
         files.iter().any(|file| {
@@ -57,7 +57,7 @@ pub(super) fn links(files: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// The decision records are numbered from 001 without a gap and state the context, decision and cost.
+/// Checks that the decision records are numbered from 001 without a gap and state the context, decision and cost.
 pub(super) fn decisions(files: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let records = files.iter().filter(|file| file.path.starts_with(DECISIONS));
@@ -75,7 +75,7 @@ pub(super) fn decisions(files: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// Every dependency of the workspace is named in a decision record.
+/// Checks that every dependency of the workspace is named in a decision record.
 pub(super) fn dependencies(files: &[Source]) -> Vec<Finding> {
     let Some(manifest) = files.iter().find(|file| file.path == "Cargo.toml") else {
         return Vec::new();

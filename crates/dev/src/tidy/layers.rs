@@ -11,7 +11,7 @@ use super::{Finding, Source};
 
 /// Where the list begins.
 const MARK: &str = "**Layers:**";
-/// Modules that may know everything.
+/// Modules that may use any layer.
 const FREE: [&str; 2] = ["tests", "testing"];
 
 /// A directory with a list of layers.
@@ -19,11 +19,11 @@ struct Layered<'a> {
     face: &'a Source,
     /// The directory's module path from the root of its crate.
     path: Vec<String>,
-    /// How high each module stands.
+    /// The layer number of each module.
     height: BTreeMap<String, usize>,
 }
 
-/// Every module that names another one of its own height or above.
+/// Reports every module that references another module in the same or a higher layer.
 pub(super) fn check(files: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for layered in files.iter().filter_map(Layered::read) {
@@ -54,7 +54,7 @@ impl<'a> Layered<'a> {
         Some(Self { face, path: module_path(face)?, height })
     }
 
-    /// The list and the modules that are declared must be the same.
+    /// Reports the differences between the list of layers and the declared modules.
     fn undeclared(&self) -> Vec<Finding> {
         let code = lexer::code(&self.face.text);
         let declared = |line: &String| {
@@ -143,7 +143,7 @@ fn is_visibility(text: &[(usize, char)], at: usize) -> bool {
     before == "(in "
 }
 
-/// The identifier that begins at `at`; nothing in the middle of one.
+/// The identifier that begins at `at`, or an empty string if there is none.
 fn word(text: &[(usize, char)], at: usize) -> String {
     text[at..].iter().map(|(_, c)| *c).take_while(|c| c.is_alphanumeric() || *c == '_').collect()
 }
@@ -182,7 +182,7 @@ fn tree(
             Some(_) => {}
         }
         let name = word(text, *at);
-        // A star, or what is no path: passed over.
+        // Advances by at least one character, to skip a `*` or anything else that is not a path.
         *at += name.chars().count().max(1);
         segment(text, at, base, name, found);
         // `as another`

@@ -27,7 +27,7 @@ enum State {
     Raw(usize),
 }
 
-/// Blanks what is not code.
+/// Replaces comments and literals with blanks.
 pub(super) fn code(text: &str) -> Code {
     let lines: Vec<_> = blank(text).lines().map(str::to_owned).collect();
     let mut test = vec![false; lines.len()];
@@ -58,7 +58,7 @@ fn blank(text: &str) -> String {
     out
 }
 
-/// The state after the next characters and how many of them belong together.
+/// Returns the state after the next token, and the number of characters in that token.
 fn step(state: State, rest: &[char], before: Option<char>) -> (State, usize) {
     let starts =
         |pattern: &str| pattern.chars().zip(rest).filter(|(a, b)| a == *b).count() == pattern.len();
@@ -99,7 +99,7 @@ fn raw_string(rest: &[char], before: Option<char>) -> Option<usize> {
     (rest.get(hashes + 1) == Some(&'"')).then_some(hashes)
 }
 
-/// The length of a character literal that begins here; a lifetime is none.
+/// The length of a character literal that begins here. A lifetime is not a character literal.
 fn character(rest: &[char]) -> Option<usize> {
     match rest {
         ['\'', '\\', ..] => {
@@ -111,8 +111,8 @@ fn character(rest: &[char]) -> Option<usize> {
     }
 }
 
-/// The last line of the item that begins at `first`: the line of the brace that closes its first one, or of the
-/// semicolon that ends it without any.
+/// The last line of the item that begins at `first`: the line that closes its first brace or, if the item has no
+/// braces, the line of its final semicolon.
 fn extent(lines: &[String], first: usize) -> Option<usize> {
     let (mut depth, mut nested) = (0u32, 0u32);
     for (number, line) in lines.iter().enumerate().skip(first) {
@@ -148,7 +148,7 @@ pub(super) fn functions(code: &Code) -> Vec<Function> {
     functions
 }
 
-/// Whether `word` stands in a line of code as a word of its own; a `*` at the end of it is a prefix.
+/// Whether a line of code contains `word` as a whole word. With a trailing `*`, `word` matches as a prefix.
 pub(super) fn has_word(line: &str, word: &str) -> bool {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-/// Folders that are not ours to judge.
+/// Directories that are not checked.
 const SKIPPED: [&str; 6] =
     [".git", "target", "data", "bin", "node_modules", "proptest-regressions"];
 

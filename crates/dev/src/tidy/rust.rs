@@ -60,7 +60,7 @@ fn functions(file: &Source, code: &Code) -> Vec<Finding> {
 }
 
 fn lines(file: &Source, code: &Code) -> Vec<Finding> {
-    // In two parts, or this file would be its own finding.
+    // Each marker is written in two parts, so that the check does not report this file.
     let unfinished = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
     let mut findings = Vec::new();
     for (number, line) in file.text.lines().enumerate() {

@@ -76,7 +76,7 @@ async fn soak(update: &RollingUpdate, replicas: Option<u16>) -> Result<()> {
     Ok(())
 }
 
-/// Routers of both versions work with a primary of each version.
+/// Updates the nodes one at a time, so that routers of both versions work with a primary of each version.
 async fn update_nodes(update: &RollingUpdate, routers: &[Router], primary: u16) -> Result<()> {
     run_stage(routers).await;
     for number in (1..=3).filter(|number| *number != primary) {

@@ -147,7 +147,8 @@ async fn common_extensions(context: &Context) -> Result<Vec<String>> {
     Ok(common)
 }
 
-/// Without a key, the subscription finds a row by comparing all of its columns.
+/// Reports the tables without a key whose columns cannot be compared. Without a key, the subscription finds a row by
+/// comparing all of its columns.
 async fn incomparable(remote: &Client, tables: &[Table], findings: &mut Findings) -> Result<()> {
     let mut names = Vec::new();
     for Table { name, columns, .. } in tables.iter().filter(|table| table.key.is_none()) {

@@ -35,7 +35,7 @@ pub(super) async fn run(
     let (started, remote, local) =
         (Instant::now(), open(context, snapshot).await?, context.local().await?);
     let tables = tables::list(&remote).await?;
-    // The snapshot of an interrupted attempt is gone, and so must be its rows.
+    // The snapshot of an interrupted attempt no longer exists, so the rows copied from it must be removed.
     let earlier = "select pg_terminate_backend(pid, 60000) from pg_stat_activity
         where application_name = current_setting('application_name') and pid <> pg_backend_pid()";
     local.batch_execute(earlier).await?;

@@ -64,7 +64,7 @@ pub(crate) async fn run(
 async fn cut_over(context: &Context, step: &Assignment, ignores_schema: bool) -> Result<String> {
     let sessions = Sessions::open(context).await?;
     let (Sessions { remote, local, .. }, agent) = (&sessions, &context.agent);
-    // An interrupted attempt may have closed it.
+    // An interrupted attempt may have closed the fence.
     fence::open(context, remote).await?;
     fence::refuse_subscriptions(remote).await?;
     Logins::read(remote, local).await?.check_cutover()?;

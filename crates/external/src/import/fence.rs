@@ -19,7 +19,8 @@ const GRACE: Duration = Duration::from_secs(2);
 pub(super) const BLOCKED_MAX: Duration = Duration::from_millis(1500);
 const LOCK_ATTEMPTS: u32 = 20;
 
-/// Apply workers fire no statement triggers, so the source would receive rows that the cluster never gets.
+/// Fails if subscriptions write to the source. Apply workers fire no statement triggers, so the source would receive
+/// rows that the cluster never gets.
 pub(super) async fn refuse_subscriptions(remote: &Client) -> Result<()> {
     let names = texts(remote, include_str!("subscriptions.sql")).await?;
     ensure!(
@@ -47,7 +48,8 @@ pub(super) async fn create(Context { name, .. }: &Context, remote: &Client) -> R
     Ok(())
 }
 
-/// Returns when no transaction can commit a write. A writer locks its table before the trigger fires.
+/// Closes the fence, and waits until no transaction can commit a write. A writer locks its table before the trigger
+/// fires.
 pub(super) async fn close(Context { name, .. }: &Context, remote: &Client) -> Result<()> {
     remote.batch_execute(&format!("select setval('{name}.is_closed', 1)")).await?;
     let (closed, mut writers) = (Instant::now(), None::<Vec<String>>);
@@ -65,7 +67,7 @@ pub(super) async fn close(Context { name, .. }: &Context, remote: &Client) -> Re
     }
 }
 
-/// Does nothing if there is no fence.
+/// Opens the fence, if it exists.
 pub(super) async fn open(Context { name, .. }: &Context, remote: &Client) -> Result<()> {
     Ok(remote.batch_execute(&format!("select setval(to_regclass('{name}.is_closed'), 0)")).await?)
 }

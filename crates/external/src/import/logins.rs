@@ -12,7 +12,7 @@ use crate::tables::{enumerate, texts};
 
 struct Role {
     can_log_in: bool,
-    /// Also `None` if it cannot be read.
+    /// The password, or `None` if the role has none or it cannot be read.
     password: Option<String>,
     is_connected: bool,
 }
@@ -82,7 +82,7 @@ impl Logins {
         })
     }
 
-    /// The condition takes a login role of the source, and the cluster's role of that name.
+    /// Returns the source's login roles that meet a condition, which also receives the cluster's role of the same name.
     fn select(&self, condition: impl Fn(&Role, Option<&Role>) -> bool) -> Vec<String> {
         self.source
             .iter()

@@ -11,7 +11,8 @@ use crate::tables::{self, Table, enumerate};
 
 const GUARD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// FOR ALL TABLES would make updates fail in a table that the application creates without a key.
+/// Creates the publication, and adds each table. FOR ALL TABLES would make updates fail in a table that the application
+/// creates without a key.
 pub(super) async fn create(context: &Context, remote: &Client) -> Result<()> {
     let publication = &context.name;
     remote.batch_execute(&format!("create publication {publication}")).await?;
@@ -26,7 +27,7 @@ pub(super) async fn create(context: &Context, remote: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Returns only with an error, when DDL has made a published table unwritable. The cleanup then drops the publication.
+/// Monitors the published tables, and fails when DDL has made one unwritable. The cleanup then drops the publication.
 pub(super) async fn guard(context: &Context) -> Result<String> {
     loop {
         sleep(GUARD_INTERVAL).await;

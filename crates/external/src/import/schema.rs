@@ -67,7 +67,7 @@ pub(super) async fn create_indexes(context: &Context, step: &Assignment) -> Resu
     Ok("Created the indexes, constraints and triggers.".to_owned())
 }
 
-/// Logical replication does not carry DDL.
+/// Fails if the source's schema has changed, because logical replication does not carry DDL.
 pub(super) async fn check_unchanged(context: &Context) -> Result<()> {
     for name in SECTIONS {
         let (before, now) = (
@@ -113,7 +113,7 @@ pub(super) async fn properties(context: &Context) -> Result<String> {
     Ok(remote.query_one(include_str!("database.sql"), &[&context.local.database]).await?.get(0))
 }
 
-/// No other node writes to the imported tables.
+/// Opens a local session whose DDL does not drain writes, because no other node writes to the imported tables.
 async fn without_draining(context: &Context) -> Result<Client> {
     let client = context.local().await?;
     client.batch_execute("set synapsedb.ddl_drain = off").await?;
@@ -125,7 +125,7 @@ async fn section(context: &Context, name: &str) -> Result<Vec<ScriptStatement>> 
     Ok(statements.into_iter().filter(is_imported).collect())
 }
 
-/// The configuration of pglogical and the fence of an import belong to their server.
+/// Whether a statement is imported. The configuration of pglogical and the fence of an import stay on their server.
 fn is_imported(statement: &ScriptStatement) -> bool {
     let is_fence = statement.text.starts_with("CREATE TRIGGER synapsedb_import_")
         || statement.text.starts_with("ALTER TABLE ")

@@ -17,7 +17,7 @@ pub(super) fn serve(agent: &Arc<Agent>) {
     agent.serve(SERVICE, async |context, positions: Vec<Position>| set(&context, &positions).await);
 }
 
-/// Returns the number of sequences.
+/// Copies the positions, and returns the number of sequences.
 pub(super) async fn copy(context: &Context, remote: &Client) -> Result<usize> {
     let positions: Vec<Position> = (sequences::list(remote).await?.into_iter())
         .map(|(name, sequence)| (name, sequence.value, sequence.is_called))

@@ -15,7 +15,7 @@ use crate::agent::Context;
 use crate::slots;
 use crate::tables::texts;
 
-/// Returns the name of the slot's snapshot, which is valid while the connection is open.
+/// Creates the slot. Returns the name of its snapshot, which is valid while the connection is open.
 pub(super) async fn create_slot(context: &Context) -> Result<(Connection, String)> {
     let (remote, name) = (context.remote().await?, &context.name);
     drop_remote(context, &remote).await?;
@@ -114,7 +114,7 @@ pub(super) async fn drop_remote(Context { name, .. }: &Context, remote: &Client)
     Ok(remote.batch_execute(&format!("drop publication if exists {name}")).await?)
 }
 
-/// Does not connect to the source.
+/// Drops the local subscription without connecting to the source.
 pub(super) async fn drop_local(context: &Context, local: &Client) -> Result<()> {
     if exists(context, local).await? {
         let object = format!("subscription {}", context.name);

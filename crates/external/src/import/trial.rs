@@ -94,7 +94,7 @@ pub(super) async fn rows(
     Ok(())
 }
 
-/// Returns the number of statements that were tried.
+/// Runs the statements in a transaction that is rolled back, and returns how many were tried.
 async fn run_and_roll_back(context: &Context, statements: &[ScriptStatement]) -> Result<usize> {
     let (client, mut attempt) = (context.unlogged().await?, 1);
     let is_conflict = |error: &anyhow::Error| {

@@ -80,7 +80,8 @@ impl<'a> Sessions<'a> {
         ))
     }
 
-    /// Only this node's rows are compared. The other nodes have them unless they could not apply a change.
+    /// Fails if a running node has quarantined changes. Only this node's rows are compared, and the other nodes have
+    /// the same rows unless they could not apply a change.
     pub(super) async fn check_quarantine(&self) -> Result<()> {
         for node in self.context.agent.running() {
             let is_incomplete =
@@ -133,7 +134,7 @@ impl<'a> Sessions<'a> {
         tokio::select! { result = approach => result, result = is_stuck => result }
     }
 
-    /// Returns the longest time for which writers have waited.
+    /// Takes a snapshot on both servers. Returns the longest time for which writers have waited.
     async fn take_snapshots(&self, locker: &Client, table: &str) -> Result<Duration> {
         let mut longest = Duration::ZERO;
         for _ in 0..ATTEMPTS {

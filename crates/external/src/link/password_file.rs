@@ -6,7 +6,7 @@ use anyhow::Result;
 use synapsedb_pg::client::Client;
 use synapsedb_pg::{Config, quote};
 
-/// Returns a connection string that is valid on this server.
+/// Writes the provider's password file on the subscriber, and returns a connection string that is valid there.
 pub(super) async fn store(subscriber: &Client, link: &str, provider: Config) -> Result<String> {
     let password =
         provider.password.as_deref().unwrap_or_default().replace('\\', "\\\\").replace(':', "\\:");

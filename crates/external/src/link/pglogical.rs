@@ -1,4 +1,4 @@
-//! The functions of pglogical, for both sides of a link. All of them can be repeated.
+//! The functions of pglogical, for both sides of a link. All of them are idempotent.
 
 use anyhow::Result;
 use synapsedb_pg::Config;

@@ -17,7 +17,7 @@ use crate::request::LinkOptions;
 use crate::sequences;
 use crate::tables::{self, enumerate, texts};
 
-/// A slot waits for open transactions.
+/// The timeout for starting the subscriptions. Creating a slot waits for open transactions.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn check(context: &Context, options: &LinkOptions) -> Result<String> {
@@ -72,7 +72,8 @@ pub(super) async fn check(context: &Context, options: &LinkOptions) -> Result<St
     })
 }
 
-/// If both sides insert the same key, pglogical replaces one row by the other, which no comparison can detect.
+/// Checks whether sequences overlap. If both sides insert the same key, pglogical replaces one row by the other, which
+/// no comparison can detect.
 pub(super) async fn sequence_overlap(
     options: &LinkOptions,
     remote: &Client,

@@ -15,7 +15,7 @@ use crate::agent::Context;
 use crate::slots;
 use crate::tables::{self, Table, enumerate};
 
-/// The inner error names the tables that were not found equal. Progress is reported to `step`.
+/// Compares the tables. The inner error names those that were not found equal. Progress is reported to `step`.
 pub(super) async fn run(
     context: &Context,
     step: Option<&Assignment>,
@@ -50,7 +50,7 @@ pub(super) async fn run(
     })
 }
 
-/// Also returns the number of rows in the cluster and on the remote server.
+/// Compares one table. Returns the verdict, and the number of rows in the cluster and on the remote server.
 async fn compare(
     context: &Context,
     table: &Table,

@@ -14,7 +14,7 @@ use synapsedb_router::{Backend, Backends};
 pub(super) const SERVICE: &str = "abandoned.report";
 /// Changes within this time after a report are batched into the next report.
 const APART: Duration = Duration::from_millis(20);
-/// Reports are repeated because a restarted agent has lost its state.
+/// The interval at which reports are repeated, because a restarted agent has lost its state.
 const REPEATED_AFTER: Duration = Duration::from_secs(2);
 const RETRIED_AFTER: Duration = Duration::from_millis(250);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(super) struct Report {
     pub(super) closed: Vec<(u32, u64)>,
 }
 
-/// Never returns. An unresponsive node does not delay the reports to other nodes.
+/// Sends the reports to all other nodes. An unresponsive node does not delay the other reports. Never returns.
 pub(super) async fn run(peers: &peers::Handle, backends: &Backends) {
     let (mut changes, mut nodes, mut loops) =
         (backends.watch(), BTreeSet::new(), FuturesUnordered::new());

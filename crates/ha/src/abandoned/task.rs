@@ -55,7 +55,7 @@ impl Task {
         }
     }
 
-    /// Never returns.
+    /// Terminates the abandoned sessions periodically. Never returns.
     pub(super) async fn run(&self) {
         loop {
             for (node, sessions) in self.abandoned() {
@@ -67,7 +67,8 @@ impl Task {
         }
     }
 
-    /// The closed sessions, and all sessions of a node that has been unreachable for as long as a primary may be.
+    /// The closed sessions, and all sessions of a node that has been unreachable for longer than is tolerated of a
+    /// primary.
     fn abandoned(&self) -> Vec<(NodeId, Vec<Session>)> {
         if self
             .routers

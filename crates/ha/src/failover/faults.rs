@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use super::api::Status;
 
-/// Never returns.
+/// Reports through gossip whether the local server is down. Never returns.
 pub(super) async fn watch_server(mut health: watch::Receiver<Health>, gossip: gossip::Handle) {
     while health.changed().await.is_ok() {
         match health.borrow_and_update().state {

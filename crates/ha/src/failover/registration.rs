@@ -82,7 +82,7 @@ pub(super) fn warnings(raft: raft::Handle, me: NodeId) -> impl Fn() -> Vec<Strin
     }
 }
 
-/// Learns the server's version and identity, and when the node may take part.
+/// The task that determines the server's version and identity, and when the node may participate in the cluster.
 pub(super) struct Task {
     health: watch::Receiver<postgres::Health>,
     /// Whether the peers have confirmed that this node's data is the data that they know.

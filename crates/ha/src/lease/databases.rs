@@ -24,7 +24,7 @@ impl DatabaseReports {
         limit: Duration,
     ) -> Result<Self> {
         let mut reports = BTreeMap::new();
-        // A running origin keeps publishing, so the nodes that must have its position are queried after it.
+        // A running origin keeps publishing, so it is queried before the nodes that must have reached its position.
         nodes.sort_by_key(|node| (*node == member.me, !origins.contains(node)));
         for node in nodes {
             let report = if origins.contains(&node)
@@ -40,7 +40,7 @@ impl DatabaseReports {
         Ok(Self(reports))
     }
 
-    /// The ends of the terms of `origins`, once this node and a majority have the streams up to there.
+    /// The end positions of the terms of `origins`, once this node and a majority have received the streams that far.
     pub(super) fn ends(&self, member: &Member, origins: Vec<NodeId>) -> Result<DatabasePositions> {
         let (state, mut ends) = (member.raft.state(), DatabasePositions::new());
         let voters: Vec<_> = state.active_nodes().collect();

@@ -11,8 +11,8 @@ use super::member::Member;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns when this primary, which has caught up, may hold the lease. The routers reject the databases in which it is
-/// still blocked then.
+/// Waits until this primary, which has caught up, may hold the lease. The routers reject clients of any database in
+/// which the primary is still blocked at that point.
 pub(super) async fn admit(member: &Member, gossip: &gossip::Handle) {
     let started = Instant::now();
     while let Err(error) = check(member, gossip, started).await {

@@ -186,7 +186,7 @@ impl Member {
         if !self.promise(epoch, primary, end_ms) {
             return Err(EpochError::Closed(epoch));
         }
-        // A later time stems from the clock before this host was restarted.
+        // A later expiry time was based on the clock from before this host was restarted.
         self.permit(epoch, primary, if until_ms <= end_ms { until_ms } else { 0 });
         Ok(RenewalResponse { clock_ms, cannot_reach: self.router.cannot_reach(primary) })
     }

@@ -214,7 +214,7 @@ async fn catch_up(
     let mut target = VersionVector::new();
     answers.values().for_each(|spooled| target.merge(spooled));
     if !term::has_begun(&state, epoch) && may_hold_stranded_transactions(member).await? {
-        // Once the term has begun, such a transaction commits within it. Its conflicts must be found before that.
+        // Once the term has begun, a stranded transaction commits within it, so its conflicts must be detected first.
         let mut early = target.clone();
         for term in state.terms.open().filter(|_| state.active_nodes().count() > 3) {
             // With more than three nodes, the end of that stream cannot be applied before its term has ended.
@@ -236,7 +236,7 @@ async fn catch_up(
     member.databases.wait_for(member.me, &databases.target(member, &origins), ATTEMPT).await?;
     let state = member.raft.state();
     for term in state.terms.ended().filter(|term| member.replication.follows(term)) {
-        // Nothing after the end concerns the endpoint, and the former primary may keep taking direct writes.
+        // Nothing after the term's end affects the endpoint, and the former primary may keep accepting direct writes.
         if term::has_begun(&state, epoch) {
             target.remove(term.node);
         }

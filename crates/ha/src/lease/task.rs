@@ -71,7 +71,7 @@ pub(super) async fn run(
                 term::maintain(&member, state.epoch),
             );
         };
-        // The work itself changes the terms, and must not be restarted for that.
+        // `work` itself changes the terms, so a change of only the terms must not restart it.
         let changed =
             async { states.wait_for(|new| !new.equals_but_for_terms(&state)).await.is_ok() };
         tokio::select! {
@@ -86,7 +86,7 @@ fn pause(member: &Member) -> Duration {
     Duration::from_millis(member.config.lease_ms) / RENEWALS
 }
 
-/// Another node is the primary. It never returns.
+/// Runs while another node is the primary. Never returns.
 async fn follow(member: &Member, gossip: &gossip::Handle, unlogged: &mut UnloggedTables) {
     let begun = Instant::now();
     loop {

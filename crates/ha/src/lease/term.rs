@@ -29,8 +29,8 @@ pub(super) fn is_wanted(member: &Member) -> bool {
         && (member.raft.state().level >= Level::TERMS || may_raise(member, Level::TERMS))
 }
 
-/// The level is not raised while a node is drained, because a rolling update may still return that node to the previous
-/// version.
+/// Whether the protocol level may be raised to `level`. The level is not raised while a node is drained, because a
+/// rolling update may still return that node to the previous version.
 fn may_raise(member: &Member, level: Level) -> bool {
     let state = member.raft.state();
     let supports = |node| node == member.me || member.peers.level_of(node) >= Some(level);
@@ -83,7 +83,7 @@ pub(super) async fn begin(
     record(member, epoch, ends, databases).await
 }
 
-/// Keeps a term open exactly while one is wanted: the cluster can be updated, grow or shrink. It never returns.
+/// Keeps a term open exactly while one is wanted: the cluster can be updated, grow or shrink. Never returns.
 pub(super) async fn maintain(member: &Member, epoch: Epoch) {
     loop {
         let done = match is_wanted(member) {

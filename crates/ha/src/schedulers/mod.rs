@@ -49,7 +49,7 @@ pub fn new(dependencies: Dependencies<'_>, postgres: &postgres::Handle) -> Compo
         .with_loop("schedulers", run)
 }
 
-/// Returns only with an error.
+/// Informs the local server while this node holds the write lease. Returns only with an error.
 async fn announce(
     server: &synapsedb_pg::Config,
     permit: &Permit,

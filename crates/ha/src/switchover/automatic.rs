@@ -11,7 +11,7 @@ use super::{Switchover, SwitchoverError, SwitchoverRequest};
 const RETRY_MIN: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// Never returns.
+/// Performs each planned switchover. Never returns.
 pub(super) async fn run(switchover: Arc<Switchover>) {
     let (failover, mut delay) = (&switchover.failover, RETRY_MIN);
     loop {

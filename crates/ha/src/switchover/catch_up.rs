@@ -16,7 +16,7 @@ use super::Switchover;
 pub(super) const SERVICE: &str = "switchover.positions";
 
 impl Switchover {
-    /// Has a slow primary decode its earlier commits while writes are not held yet.
+    /// Makes a slow primary decode its earlier commits before writes are held.
     pub(super) async fn prepare_catch_up(&self, from: NodeId, limit: Duration) -> Result<()> {
         if self.has_slow_syncs(from) {
             self.positions_at(from, limit).await?;

@@ -16,7 +16,7 @@ const MOVE_TIMEOUT_MS: u64 = 7_000;
 #[derive(Clone)]
 pub struct Handle {
     switchover: Arc<Switchover>,
-    /// A router has one pause, so the databases take turns.
+    /// Serializes the pauses of different databases, because a router supports only one pause at a time.
     turn: Arc<Mutex<()>>,
 }
 
@@ -49,7 +49,7 @@ impl Handle {
     /// Runs `work` on the primary while no transaction depends on the shard map, and returns the length of the pause.
     /// `factor` lengthens the wait for such transactions, up to a limit.
     ///
-    /// The pause only spares clients errors. It has a timeout, so `work` must be correct without it.
+    /// The pause only protects clients from errors. It has a timeout, so `work` must be correct without the pause.
     ///
     /// # Errors
     /// Such a transaction stays open or an agent does not respond, and `work` has not run; or `work` fails.
@@ -72,7 +72,7 @@ impl Handle {
             moves_shards: false,
         };
         let pause = Pause { switchover: this, hold };
-        // Short transactions finish first: one that is held in the second step keeps its locks.
+        // Short transactions finish first, because a transaction that is held in the second step keeps its locks.
         self.drain(hold, ENDED_WITHIN).await?;
         let timeout = ENDED_WITHIN * factor.min(PATIENCE_MAX);
         let open = self.drain(HoldRequest { moves_shards: true, ..hold }, timeout).await?;

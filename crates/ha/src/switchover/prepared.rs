@@ -45,7 +45,7 @@ impl Switchover {
         Ok(count)
     }
 
-    /// The query shares its session with statements that flush the WAL.
+    /// The timeout for counting prepared transactions. The query shares its session with statements that flush the WAL.
     fn count_timeout(&self, node: NodeId) -> Duration {
         TIMEOUT + 2 * self.sync_time(node)
     }

@@ -1,4 +1,4 @@
-//! `synapsedb locks`: what waits for what, on all nodes.
+//! `synapsedb locks`: shows the lock waits on all nodes.
 
 use std::process::ExitCode;
 

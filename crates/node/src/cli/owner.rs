@@ -30,7 +30,7 @@ pub(super) fn become_owner(data: &Path) {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     let mut command = Command::new(&program);
-    // Root's home directory may be inaccessible to that user; programs then look up that user's own.
+    // Root's home directory may be inaccessible to the owner. Without `HOME`, programs look up the owner's directory.
     command.arg0(name).args(arguments).env("SYNAPSEDB_DATA", data).env_remove("HOME");
     command.env(CALLER_UID, "0");
     let error = command.uid(owner.uid()).gid(owner.gid()).exec();

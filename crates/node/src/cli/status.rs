@@ -70,15 +70,15 @@ pub(super) struct NodeReport {
     /// Whether the agent responds to HTTP requests.
     pub(super) answers: bool,
     pub(super) ready: bool,
-    /// Why it is not ready.
+    /// The reason why the node is not ready.
     pub(super) reason: Option<String>,
     pub(super) postgres: Option<String>,
     pub(super) postgres_version: Option<u64>,
     pub(super) postgres_port: u16,
     pub(super) http_port: u16,
-    /// How the other nodes see it.
+    /// The node's state, as the other nodes report it through gossip.
     pub(super) gossip: Option<String>,
-    /// How far the node is behind the other nodes, in milliseconds: the worst of all origins that are running.
+    /// The node's replication lag in milliseconds: the maximum over all running origins.
     pub(super) lag_ms: Option<u64>,
     /// Whether the node has not caught up with a running member.
     #[serde(skip)]
@@ -165,7 +165,7 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
         other_databases: status.as_ref().map(other_databases).unwrap_or_default(),
         warnings: warnings(body)
             .into_iter()
-            // On an unready node, lag is either the reason or a consequence of it.
+            // On a node that is not ready, lag is either the cause or a consequence of that state.
             .filter(|(name, _)| is_ready || name != LAG_WARNING)
             .map(|(_, text)| text)
             .collect(),
@@ -194,7 +194,7 @@ fn other_databases(status: &Value) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
-/// Why rows of an origin do not arrive, if they do not.
+/// Describes why replication from an origin is blocked, or returns `None` if it is not blocked.
 fn stuck(lane: &Value) -> Option<String> {
     let origin = number(lane, &["origin"])?;
     let state = text(lane.get("state")?)?;
@@ -285,7 +285,7 @@ fn add_labels(nodes: &mut [NodeReport]) {
     }
 }
 
-/// The estimate of a candidate.
+/// A candidate's estimate for taking over as the primary.
 fn takeover(node: &NodeReport) -> Option<TakeoverStatus> {
     let status = component(node.status.as_ref()?, "takeover")?.clone();
     let status: TakeoverStatus = serde_json::from_value(status).ok()?;

@@ -8,7 +8,7 @@ use super::status::{NodeReport, Report, Verdict};
 
 /// How many reasons are shown.
 const REASONS_MAX: usize = 5;
-/// The backlog from which its database is named.
+/// The minimum backlog at which the output names the affected database.
 const NAMED_BACKLOG_MS: u64 = 1_000;
 
 pub(super) fn render(report: &Report) -> String {

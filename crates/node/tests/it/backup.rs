@@ -142,7 +142,7 @@ async fn a_restore_includes_transactions_that_the_archiving_node_had_not_applied
     cluster.all_show("select count(*) from late", &["1"]).await;
     done(&cluster, &["backup", "now"], &["--node", "1"]);
 
-    // Node 1 has them only in its spools.
+    // Node 1 has the following transactions only in its spools.
     let session = first.server().session().await;
     session.rows("begin").await.unwrap();
     session.rows("lock table late in exclusive mode").await.unwrap();
@@ -225,7 +225,7 @@ async fn a_backup_passes_postgresql_verification_and_corruption_is_detected() {
     std::fs::write(&part, &whole).unwrap();
     done(&cluster, &["backup", "verify"], &[]);
 
-    // Without its record it is none, and the newest always stays.
+    // An expired backup can no longer be restored, and the newest backup is always retained.
     done(&cluster, &["backup", "now"], &[]);
     assert_eq!(names(&cluster).len(), 2);
     done(&cluster, &["backup", "expire"], &["--keep", "1", "--yes"]);
@@ -289,7 +289,7 @@ async fn a_restore_test_compares_rows_during_writes_and_protects_its_backup_from
     assert_eq!(node.metric("synapsedb_backup_drill_succeeded", "").await, 0.0);
     crate::failover::says(&cluster, &["status"], "public.quiet has 1 rows").await;
 
-    // This one waits for an open transaction, while its backup becomes too old.
+    // This restore test waits for an open transaction, and its backup becomes due for expiry meanwhile.
     let open = node.session().await;
     open.rows("begin; insert into waited values (2)").await.unwrap();
     let mut drill = Command::new(crate::binary().path());
@@ -456,7 +456,7 @@ async fn an_interrupted_backup_leaves_nothing_behind() {
     assert!(error.contains("with a key that is not in the key file"), "{error}");
 }
 
-/// From PostgreSQL 17 on.
+/// Incremental backups require PostgreSQL 17 or later.
 #[tokio::test(flavor = "multi_thread")]
 async fn incremental_backups_copy_only_changed_data() {
     let started = crate::cluster_on_18(2, |node| node.configure("backup.whole_every", 3));
@@ -478,7 +478,7 @@ async fn incremental_backups_copy_only_changed_data() {
     let stored = |at: usize| all[at]["stored_bytes"].as_u64().unwrap();
     assert!(stored(1) * 2 < stored(0), "{} and {}", stored(1), stored(0));
     done(&cluster, &["backup", "verify"], &[id(1).unwrap()]);
-    // The backups that it depends on are retained with it.
+    // The backups that an incremental backup depends on are retained with it.
     done(&cluster, &["backup", "expire"], &["--keep", "2", "--yes"]);
     assert_eq!(names(&cluster).len(), 4);
     node.sql("truncate changing").await;
@@ -549,7 +549,7 @@ async fn a_restore_without_enough_disk_space_changes_nothing() {
     drop(cluster);
 }
 
-/// With a store that is busy now and then, and gone for a while.
+/// The store is intermittently busy, and unavailable for a while.
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_are_stored_in_a_moto_bucket() {
     let Some(store) = s3::Moto::start("backups").await.unwrap() else {

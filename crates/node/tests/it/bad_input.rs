@@ -265,7 +265,7 @@ async fn a_full_disk_in_the_middle_of_an_apply_loses_nothing() {
     one.sql("insert into packed select n, repeat('x', 8000) from generate_series(1, 1000) n").await;
     one.sql("insert into packed values (1001, 'after')").await;
     blocked(two, 1, "No space left on device").await;
-    // Transactions that do not depend on it are applied, and nothing was quarantined.
+    // Transactions that do not depend on the blocked transaction are applied, and nothing was quarantined.
     goes_on_up_to_it(two, 3).await;
     assert_eq!(
         two.value("select count(*) from packed").await,
@@ -338,7 +338,7 @@ async fn a_truncated_spool_segment_is_fetched_again_or_refused() {
     })
     .await;
 
-    // No other node may have a node's own spool: startup is refused, and succeeds once the spool is restored.
+    // A node's own spool may be the only copy, so startup is refused until the spool is restored.
     one.stop();
     let file = segment(one, 1);
     let whole = cut_in_half(&file);

@@ -351,7 +351,7 @@ async fn await_output(hosts: &HostCluster, command: &str, present: &str, absent:
     .await;
 }
 
-/// The file appears only after the node has started.
+/// Starts a node whose endpoint certificate file appears only after the start.
 async fn start_without_endpoint_certificate(hosts: &HostCluster) {
     let (file, moved) = (hosts.shared().join("endpoint.crt"), hosts.shared().join("moved"));
     fs::rename(&file, &moved).unwrap();
@@ -395,7 +395,7 @@ fn join_with_offline_ca(cluster: &Cluster) {
     cluster.command(&["node", "join", "--certificate", text(&signed)]);
 }
 
-/// [`Cluster::start`] checks the nodes with unencrypted sessions.
+/// Starts the nodes without [`Cluster::start`], which checks them with unencrypted sessions.
 async fn start(cluster: &Cluster) {
     cluster.nodes().iter().filter(|node| node.agent_pid().is_none()).for_each(Node::start);
     for node in cluster.nodes() {

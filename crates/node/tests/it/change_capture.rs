@@ -70,7 +70,7 @@ async fn consumers_continue_without_a_gap_when_the_primary_changes() {
     .await;
 }
 
-/// The slot is not on the primary.
+/// Polls a slot that is not on the primary.
 async fn polls_rows_and_messages(write: &Server) {
     let session = write.session().await;
     for (id, scope) in [(3, "local"), (4, "all")] {

@@ -8,7 +8,7 @@ use synapsedb_dev::{Cluster, eventually};
 
 use crate::{NOTICED, cluster, skip};
 
-/// Writers that leave the machine time for the faults: the faults expose bugs, not the number of rows.
+/// A load that leaves CPU time for the faults, because bugs are exposed by the faults, not by the number of rows.
 fn steady() -> load::Config {
     load::Config { rate_per_s: Some(100.0), ..load::Config::default() }
 }
@@ -43,7 +43,7 @@ async fn a_partitioned_node_catches_up() {
     load::prepare(&cluster, &config).await;
     let load = Load::start(&cluster, &config);
     cluster.node(2).cut_off();
-    // Written on the far side of the cut while it lasts: it must not get through it.
+    // This row is written on the other side of the partition, and must not cross it.
     cluster.node(1).sql("insert into load_history values (0, 0, 1, 0)").await;
     let mark = "select count(*) from load_history where node = 0";
     eventually("node 3 has the row", NOTICED, async || cluster.node(3).shows(mark, &["1"]).await)

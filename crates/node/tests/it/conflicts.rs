@@ -518,7 +518,7 @@ const APART: &[(u16, &str)] = &[
     (2, "insert into bereaved_parts values (1, 1), (2, 2)"),
     (3, "truncate emptied_parents cascade"),
     (2, "insert into bereaved_by_truncate values (1, 1)"),
-    // By a parent that takes the other parent's unique value.
+    // A parent is removed because another parent takes its unique value.
     (1, "insert into rivals values (1, 'same')"),
     (1, "insert into bereaved_by_rivals values (1, 1)"),
     (2, "insert into rivals values (2, 'same')"),

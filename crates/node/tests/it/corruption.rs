@@ -123,7 +123,7 @@ async fn a_missing_or_invalid_identity_file_prevents_startup() {
 }
 
 /// From PostgreSQL 16 on, an apply worker that is terminated between the last statement of a transaction and its commit
-/// leaves progress behind that was never made.
+/// leaves the transaction recorded as applied, although it was aborted.
 #[tokio::test(flavor = "multi_thread")]
 async fn progress_of_an_aborted_transaction_is_rewound() {
     aborted_progress_is_rewound(&cluster(3).await, "select", async |node| node.start()).await;

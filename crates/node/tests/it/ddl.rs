@@ -153,7 +153,7 @@ async fn a_migration_in_one_long_query_string_is_replicated() {
     cluster.all_show(look, &[&many.to_string()]).await;
 }
 
-/// Java's driver, for one, sets the time zone of every session.
+/// Some drivers, such as Java's, set the time zone of every session.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_statement_has_the_same_meaning_on_every_node() {
     let cluster = shared().await;

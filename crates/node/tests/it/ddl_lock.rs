@@ -63,7 +63,7 @@ async fn lock_stays_with_its_node(cluster: &Cluster) {
     }
     let after = node.http(HttpPort::Raft, "/schema/lock").await;
     assert_eq!((&after["holder"], &after["epoch"]), (&2.into(), &before["epoch"]));
-    // The next holder has all of it.
+    // The next lock holder has applied all of the previous holder's DDL.
     cluster.node(3).sql("create table child (id int primary key references step_19)").await;
 }
 

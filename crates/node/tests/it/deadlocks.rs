@@ -17,7 +17,8 @@ type Outcome = JoinHandle<Result<(), tokio_postgres::Error>>;
 struct Link {
     node: u16,
     scope: &'static str,
-    /// The length of the queue. Only the first link can do without one, because a vote aborts a younger rival.
+    /// The length of the queue. Only the first link's queue can be empty, because a vote aborts a younger conflicting
+    /// transaction.
     sessions: usize,
     /// The lock of the global transaction that the queue waits for.
     lock: Lock,
@@ -66,7 +67,8 @@ async fn the_youngest_transaction_of_a_deadlock_cycle_is_aborted() {
     }
 }
 
-/// A ring of two: a session waits for a committed transaction, whose copy is behind a change that the session blocks.
+/// A ring of two: a session waits for a committed transaction, whose replicated copy is queued after a change that the
+/// session blocks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_cancelled_if_its_rival_has_committed() {
     let cluster = start().await;
@@ -354,7 +356,7 @@ async fn has_waits(node: &Node, kind: &str, count: usize) -> Value {
     graph
 }
 
-/// Waits for three more collections. A deadlock loses its victim after the second.
+/// Waits for three more collections. The detector aborts a deadlock's victim after the second collection.
 async fn detector_searches(node: &Node) {
     let target = stats(node).await["collections"].as_u64().unwrap() + 3;
     eventually("the detector has searched", NOTICED, async || {

@@ -11,14 +11,14 @@ use super::report::Report;
 use super::{Options, Route};
 use crate::bench::cpu::spent_s;
 
-/// The figure.
+/// The name of the measured figure.
 pub(super) const SPEED: &str = "COPY out of wide rows";
 /// Bytes of a row as it is copied, its line end included.
 const ROW_BYTES: u32 = 8_001;
 /// The rows, which the server generates on the fly.
 const ROWS: &str = include_str!("copy.sql");
 
-/// One round.
+/// Measures one round.
 pub(super) async fn measure(
     bed: &Bed,
     options: &Options,

@@ -23,7 +23,7 @@ struct Measured {
     spent_s: Option<f64>,
 }
 
-/// One round.
+/// Measures one round.
 pub(super) async fn measure(
     bed: &Bed,
     options: &Options,
@@ -124,7 +124,7 @@ async fn idle_share(pid: u32) -> Result<f64> {
     Ok((spent_s(pid)? - before) / IDLE.as_secs_f64())
 }
 
-/// The router with one and with two workers.
+/// Measures the router with one and with two workers.
 pub(super) async fn measure_workers(
     binary: &Binary,
     options: &Options,

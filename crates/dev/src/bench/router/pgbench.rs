@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::client::Server;
 use crate::postgres::programs;
 
-/// The transactions whose latency is logged with more than one client: logging all of them would add load.
+/// The share of transactions whose latency is logged if there are several clients. Logging all would add load.
 const SAMPLED: f64 = 0.1;
 
 /// Clients per pgbench thread when there are thousands of clients.
@@ -27,7 +27,7 @@ pub(super) enum Protocol {
 }
 
 impl Protocol {
-    /// All, in the order in which they are measured.
+    /// All protocols, in the order in which they are measured.
     pub(super) const ALL: [Self; 3] = [Self::Simple, Self::Extended, Self::Prepared];
 
     /// The name that pgbench uses.
@@ -56,11 +56,11 @@ pub(super) struct Point {
 pub(super) struct Outcome {
     /// Transactions per second without the time of connecting.
     pub(super) tps: f64,
-    /// Transactions.
+    /// The number of transactions.
     pub(super) transactions: u64,
     /// Times of the sampled transactions, sorted, in microseconds.
     pub(super) times_us: Vec<u64>,
-    /// From the start of pgbench to its end, connecting included.
+    /// The total run time of pgbench, including the time to connect.
     pub(super) elapsed: Duration,
 }
 

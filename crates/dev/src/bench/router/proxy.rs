@@ -21,7 +21,7 @@ use crate::reaper::Reaper;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Where distributions install binaries, in addition to the `PATH`.
 const FOLDERS: [&str; 2] = ["/usr/sbin", "/usr/bin"];
-/// The first PgBouncer that keeps prepared statements in transaction mode.
+/// The first PgBouncer version that supports prepared statements in transaction mode.
 const KEEPS_PREPARED: (u32, u32) = (1, 21);
 
 /// A running proxy.
@@ -39,7 +39,7 @@ pub(crate) struct PgBouncer {
     pub(crate) program: PathBuf,
     /// The verifier of the application's role.
     pub(crate) verifier: String,
-    /// The server's unix socket; without it PgBouncer reaches it by TCP.
+    /// The server's Unix-domain socket. If `None`, PgBouncer connects by TCP.
     pub(crate) socket_dir: Option<PathBuf>,
     /// `max_client_conn`.
     pub(crate) clients_max: u32,
@@ -183,7 +183,7 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         process::send(self.child.id(), Signal::TERM);
         if process::wait_exit(&mut self.child, Duration::from_secs(2)).is_none() {
-            // HAProxy waits for its clients to leave, PgBouncer from 1.23 on too.
+            // HAProxy waits for its clients to disconnect, and so does PgBouncer 1.23 or later.
             let _ = self.child.kill();
             let _ = self.child.wait();
         }

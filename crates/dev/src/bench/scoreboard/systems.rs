@@ -1,4 +1,4 @@
-//! The systems that the scoreboard compares. Each has three servers, two of which have a commit before it returns.
+//! The systems that the scoreboard compares. Each has three servers, and a commit returns once two of them have it.
 
 use anyhow::Result;
 

@@ -82,7 +82,7 @@ fn tables(count: u32) -> Workload {
     }
 }
 
-/// Consecutive rows go to different partitions.
+/// A workload with `count` partitions. Consecutive rows go to different partitions.
 fn partitions(count: u32) -> Workload {
     let partitions = list(count, " ", |number| {
         let remainder = number - 1;

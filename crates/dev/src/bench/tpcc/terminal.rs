@@ -12,7 +12,7 @@ use crate::client::{Server, Session};
 
 pub(super) const ITEMS: i32 = 200;
 pub(super) const DISTRICTS: i32 = 10;
-/// Per district.
+/// The number of customers per district.
 pub(super) const CUSTOMERS: i32 = 10;
 const ATTEMPTS_MAX: usize = 100;
 

@@ -132,7 +132,8 @@ fn is_custom(column: &str) -> bool {
     column.to_ascii_lowercase().starts_with(CUSTOM_PREFIX)
 }
 
-/// `SHOW` names its column as the statement did that first defined the custom parameter in the backend.
+/// Whether two column names of a custom parameter differ only in case. `SHOW` uses the spelling of the statement that
+/// first defined the parameter in the backend.
 fn is_other_case(expected: &[String], actual: &[String]) -> bool {
     let ([expected], [actual]) = (expected, actual) else { return false };
     is_custom(expected) && expected != actual && expected.eq_ignore_ascii_case(actual)

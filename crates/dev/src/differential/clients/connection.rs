@@ -162,7 +162,7 @@ fn column_names(body: &[u8]) -> Option<Vec<String>> {
     Some(names)
 }
 
-/// Preserves the bytes of any client encoding.
+/// Escapes a string, preserving the bytes of any client encoding.
 fn escape(bytes: &[u8]) -> String {
     bytes.strip_suffix(b"\0").unwrap_or(bytes).escape_ascii().to_string()
 }

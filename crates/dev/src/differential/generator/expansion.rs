@@ -28,7 +28,7 @@ struct Entity {
     table: Option<String>,
     /// The data type whose tags also apply.
     data_type: Option<String>,
-    /// Separated by spaces.
+    /// The tags, separated by spaces.
     tags: String,
     /// Templates by attribute name.
     #[serde(flatten)]

@@ -43,9 +43,9 @@ pub enum Storage {
 #[serde(deny_unknown_fields)]
 pub struct Grammar {
     pub(super) scenario: Shape,
-    /// By `pg_type.typname`.
+    /// The data types, by `pg_type.typname`.
     pub(super) types: BTreeMap<String, DataType>,
-    /// By group and name.
+    /// The rules, by group and name.
     pub(super) rules: BTreeMap<String, BTreeMap<String, Rule>>,
     pub(super) fragments: BTreeMap<String, Vec<String>>,
     pub(super) lookups: BTreeMap<String, String>,
@@ -95,7 +95,7 @@ pub(super) enum Action {
 pub(super) struct DataType {
     #[serde(default = "default_weight")]
     pub(super) weight: u64,
-    /// Separated by spaces.
+    /// The tags, separated by spaces.
     pub(super) tags: String,
     /// The statements that create a user-defined type.
     pub(super) create: Option<String>,

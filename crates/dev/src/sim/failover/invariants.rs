@@ -41,7 +41,8 @@ impl World {
         self.check_terms();
     }
 
-    /// A paused router counts too, because it can resume at any time.
+    /// Checks that no router permits writes of an outdated epoch. A paused router counts, because it can resume at any
+    /// time.
     pub fn check_single_writer(&mut self) {
         let epochs = || self.ids().filter_map(|node| Some((self.valid_permit(node)?.epoch, node)));
         let Some(((oldest, node), (newest, _))) = epochs().min().zip(epochs().max()) else {

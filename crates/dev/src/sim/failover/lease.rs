@@ -37,7 +37,7 @@ impl World {
         self[me].memory.lease.permit.filter(|permit| self.clock_ms(me) < permit.until_ms)
     }
 
-    /// A restarted agent does not know what it had promised.
+    /// Assumes a full lease promise to every node, because a restarted agent does not know what it had promised.
     pub fn assume_earlier_promises(&mut self, me: NodeId) {
         for node in self.ids() {
             self.promise(me, self[me].state.epoch, node, self.clock_ms(me) + LEASE_MS);

@@ -27,7 +27,7 @@ pub(super) struct WaitingCommit {
 }
 
 impl World {
-    /// The server knows nothing of leases, so it commits a statement however late that arrives.
+    /// Commits a client's write. The server is unaware of leases, so it commits a statement however late it arrives.
     pub fn on_write(&mut self, me: NodeId, router: NodeId, transfer: Transfer, class: Class) {
         let lsn = self.commit(me, transfer, Kind::Client(class));
         if self.raft.state().terms.open_of(me).is_none() {

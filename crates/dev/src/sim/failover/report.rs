@@ -22,7 +22,7 @@ pub enum Event {
     LeaseAwaited,
     /// A client received the acknowledgment of a commit in class `quorum`.
     QuorumAcknowledged,
-    /// The same in class `local`.
+    /// A client received the acknowledgment of a commit in class `local`.
     LocalAcknowledged,
     /// A server committed a client's transaction after the end of its term.
     LateCommit,

@@ -46,7 +46,7 @@ impl World {
         self.send(me, permit.primary, Message::Write(transfer, class));
     }
 
-    /// A read takes no time.
+    /// Simulates a read, which takes no time.
     pub fn read(&mut self, me: NodeId, node: NodeId) {
         if self.appears_ready(me, node) && self.is_connected(me, node) && self.may_route(me, node) {
             self.report.add(Event::Read, 1);

@@ -164,7 +164,8 @@ impl World {
             || node.state.terms.ended().all(|term| Some(node.applied.get(term.node)) >= term.end)
     }
 
-    /// An incomplete node takes over only if no complete node can. The routers then reject its clients.
+    /// Decides whether the takeover may complete. An incomplete node takes over only if no complete node can. The
+    /// routers then reject its clients.
     fn admit(&self, me: NodeId) -> Option<Phase> {
         let gaps = &self[me].state.gaps;
         let is_successor = |peer| gaps.is_complete(peer) && self.appears_ready(me, peer);

@@ -97,7 +97,7 @@ fn starts_with_digit(text: &str) -> bool {
     text.starts_with(|character: char| character.is_ascii_digit())
 }
 
-/// Names that begin with a version come first, ordered by that version.
+/// Returns the sort key of a file name. Names that begin with a version come first, ordered by that version.
 fn sort_key(name: &str) -> (Vec<Segment>, String) {
     // As in Flyway, `R__view.sql` precedes `R__view2.sql`.
     let stem = name.strip_suffix(".sql").filter(|_| name.starts_with("R__")).unwrap_or(name);

@@ -83,7 +83,7 @@ async fn serve(id: SpoolId, stage: usize, mut stream: PeerStream) -> std::io::Re
 struct Impostor {
     who: Identity,
     peers: peers::Handle,
-    /// Which of [`STAGES`] it is in.
+    /// The index of the current entry of [`STAGES`].
     stage: Arc<AtomicUsize>,
     stop: Shutdown,
     running: JoinHandle<anyhow::Result<()>>,

@@ -26,7 +26,7 @@ async fn a_database_stays_suspended_during_vacuum_and_a_returning_replica_serves
         .await;
     await_parked(&bank, a).await;
 
-    // An instance would write probe rows.
+    // If the database's replication were running, it would write probe rows.
     let probes = "select sum(xmin::text::bigint) from synapsedb.probe";
     let before = admin.value(probes).await;
     let session = a.server().in_database("tenant").session().await;

@@ -44,7 +44,8 @@ struct Load {
 struct Clients(Arc<Load>, Vec<JoinHandle<Vec<String>>>);
 
 impl Clients {
-    /// A writer and a migration on each of the places, after the statement that goes with the place.
+    /// Starts a writer and a migration client on each server of `places`. Each first runs that server's setup
+    /// statement.
     fn start(seed: u64, places: Vec<(Server, String)>) -> Self {
         let (load, mut clients) = (Arc::new(Load::default()), Vec::new());
         for (place, setup) in places {

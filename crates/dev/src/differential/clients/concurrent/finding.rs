@@ -25,7 +25,7 @@ pub enum Anomaly {
     NotSerializable,
     /// A statement with `SKIP LOCKED` waited for a lock.
     SkipLockedWaits,
-    /// A retried transaction finished only after the rival had stopped writing.
+    /// A retried transaction finished only after the conflicting writes had stopped.
     Starvation,
     /// A retried transaction did not finish even when it ran alone.
     EndlessRetries,

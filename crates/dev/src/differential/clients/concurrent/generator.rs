@@ -63,8 +63,8 @@ fn expand_rule<'a>(
     bail!("invalid grammar: no rule applies under {conditions:?}")
 }
 
-/// The first session starts, and the others are often faster. Uniform choices would rarely put one complete transaction
-/// between two statements of another.
+/// Interleaves the steps of the sessions. The first session starts, and the others are often faster. Uniform choices
+/// would rarely put one complete transaction between two statements of another.
 fn interleave(steps: &[Step], chance: &mut Chance) -> Vec<Step> {
     let mut queues: [VecDeque<Step>; SESSIONS] = Default::default();
     for step in steps {

@@ -48,7 +48,8 @@ pub(super) async fn check(
     Ok(finding.map(|finding| Finding { anomaly: Anomaly::NotSerializable, ..finding }))
 }
 
-/// `SERIALIZABLE` only adds failures, some of which depend on query plans and page boundaries.
+/// Replaces `SERIALIZABLE` with `REPEATABLE READ`. `SERIALIZABLE` only adds failures, some of which depend on query
+/// plans and page boundaries.
 fn with_repeatable_read(mut program: Program) -> Program {
     for operation in program.iter_mut().flatten() {
         operation.request = operation.request.replace("serializable", "repeatable read");

@@ -15,7 +15,7 @@ use crate::differential::clients::connection::Status;
 use crate::differential::refusals::FEATURE_NOT_SUPPORTED;
 
 const RETRIES_MAX: u32 = 10;
-/// The number of retries with which the rival competes.
+/// The number of retries that run concurrently with a conflicting write.
 const CONTESTED_RETRIES: u32 = 6;
 /// The growth of the pause before each retry.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -77,7 +77,8 @@ impl Runner<'_, '_> {
         Ok(())
     }
 
-    /// The rival writes just before the commit. On a plain server, the transaction has all its locks by then.
+    /// Retries an aborted transaction. The conflicting write `rival` runs just before the commit. On a plain server,
+    /// the transaction has all its locks by then.
     async fn retry(&mut self, index: usize, rival: Option<&str>) -> Result<()> {
         let attempt = &self.history.attempts[index];
         let (session, rival) = (attempt.session, rival.filter(|_| attempt.is_block()));
@@ -162,7 +163,8 @@ impl Runner<'_, '_> {
         Ok(())
     }
 
-    /// To the oracle, a waiting statement is merely slow. The wait must persist, because agents take brief locks too.
+    /// Reports a step that waits for a lock, which the oracle would regard as merely slow. Only a persistent wait
+    /// counts, because agents take brief locks too.
     async fn require_no_wait(&mut self, step: &Step) -> Result<()> {
         if !self.sessions.is_pending(step.session) {
             return Ok(());

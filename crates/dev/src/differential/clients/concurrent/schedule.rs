@@ -23,7 +23,7 @@ pub struct Schedule {
 
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    /// Starts at 0, but at 1 in the text form.
+    /// The session number, which starts at 0 here and at 1 in the text form.
     pub(super) session: usize,
     pub(super) request: String,
 }

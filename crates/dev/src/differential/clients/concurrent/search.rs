@@ -151,7 +151,7 @@ impl<'a> Execution<'a, '_> {
         program[session].get(self.positions[session])
     }
 
-    /// The history's order comes first, because it is usually a witness.
+    /// Returns each session's next operation. The history's order is tried first, because it is usually a witness.
     fn heads(&self) -> Vec<(usize, &'a Operation)> {
         let mut heads: Vec<(usize, &'a Operation)> =
             (0..SESSIONS).filter_map(|session| Some((session, self.head(session)?))).collect();

@@ -28,7 +28,7 @@ pub(super) struct Sessions<'a> {
 }
 
 impl<'a> Sessions<'a> {
-    /// The login's application name must be unique.
+    /// Opens the connections. The login's application name must be unique.
     pub(super) async fn connect(login: Config, monitor: &'a LockMonitor) -> Result<Self> {
         let (mut connections, mut process_ids) = (Vec::new(), Vec::new());
         for _ in 0..SESSIONS {
@@ -46,7 +46,7 @@ impl<'a> Sessions<'a> {
         })
     }
 
-    /// Returns `None` while a request is pending.
+    /// Returns the session's transaction status, or `None` while a request is pending.
     pub(super) fn status(&self, session: usize) -> Option<Status> {
         self.connections[session].as_ref().map(|connection| connection.status)
     }
