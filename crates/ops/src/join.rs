@@ -265,8 +265,8 @@ impl Join {
         }
     }
 
-    /// Waits for a seeded node whose join this command is not meant to resume. Without a supervisor, the earlier
-    /// command has reported success before the node was active.
+    /// Waits for the earlier join of a seeded node, if this command is not meant to resume that join. Without a
+    /// supervisor, the earlier command reported success before the node was active.
     fn await_earlier_join(
         &self,
         cluster: &Cluster,
@@ -415,7 +415,8 @@ fn update_members(cluster: &mut Cluster, id: NodeId) -> Result<ClusterState> {
     Ok(state)
 }
 
-/// A restored cluster knows neither the removed nodes nor the unfinished joins, whose directories can still exist.
+/// Chooses the ID of a new node. A restored cluster knows neither the removed nodes nor the unfinished joins, whose
+/// directories can still exist.
 fn unused_id(cluster: &Cluster, state: &ClusterState) -> Result<NodeId> {
     let mut id = state.next_node_id(Agents::new(cluster).former_nodes(state)?.pop_last())?;
     loop {

@@ -1,4 +1,4 @@
-//! Directs the steps on all nodes.
+//! Enables or disables the replication of large objects on all nodes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

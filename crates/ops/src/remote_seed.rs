@@ -57,7 +57,7 @@ pub(crate) struct SourceDetails {
 }
 
 impl SourceDetails {
-    /// Reads them from the source's files. `earlier` is the incarnation that the copy replaces.
+    /// Reads the details from the source's files. `earlier` is the incarnation that the copy replaces.
     pub(crate) fn read(
         source: &AgentConfig,
         earlier: Option<(NodeId, Incarnation)>,

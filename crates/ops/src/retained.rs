@@ -60,7 +60,7 @@ fn device(dir: &Path) -> Result<u64> {
     Ok(own.dev())
 }
 
-/// Requires a quarter more than `bytes`, because the source keeps growing.
+/// Fails unless the disk has room for `bytes` plus 25%, because the source keeps growing.
 fn check_room(dir: &Path, bytes: u64) -> Result<()> {
     let (disk, needed) = (rustix::fs::statvfs(dir)?, bytes + bytes / 4);
     ensure!(
@@ -72,7 +72,7 @@ fn check_room(dir: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Ignores the files that the running server removes meanwhile.
+/// The total size of the files in a directory. Ignores the files that the running server removes meanwhile.
 fn size(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| {

@@ -48,7 +48,7 @@ pub struct Plan<'a> {
     pub keeps_data: bool,
     /// The nodes that were removed from the cluster.
     pub departed: BTreeSet<NodeId>,
-    /// Waits until the copied node has everything in its spools that its server committed before this.
+    /// Waits until the copied node's spools have everything that its server committed before the given position.
     pub await_spooled: &'a dyn Fn(Lsn, &mut dyn Progress) -> Result<()>,
 }
 
@@ -145,7 +145,7 @@ async fn start_copy(
             tokio::task::block_in_place(|| copy::base_backup(config, &plan.server, report))?;
             inherit_settings(plan, config, progress)?;
             if plan.config.postgres.mode == postgres::Mode::Attached {
-                // The server keeps its own file, and the source's would override the private server's addresses.
+                // The server keeps its own file. The source's file would override the private server's addresses.
                 std::fs::write(config.data_dir.join("postgresql.auto.conf"), "")?;
             }
             let mut config = config.clone();

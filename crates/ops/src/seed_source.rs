@@ -41,7 +41,7 @@ pub struct Seeding<'a> {
     pub source: NodeId,
     /// The backup that is read instead of the source's server.
     pub backup: Option<Backup>,
-    /// Absent for a new node.
+    /// The node's earlier incarnations; absent for a new node.
     pub earlier: Option<EarlierIncarnations>,
     /// The timeout of each wait for other nodes.
     pub timeout: Timeout,

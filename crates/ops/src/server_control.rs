@@ -16,7 +16,7 @@ use synapsedb_cluster::postgres::{self, Mode};
 use synapsedb_cluster::runtime::wait::Wait;
 use synapsedb_pg::{Host, client};
 
-/// Replaces the 60 seconds after which `pg_ctl` fails regardless of progress.
+/// The timeout for `pg_ctl`, in seconds. By default, `pg_ctl` fails after 60 seconds regardless of progress.
 const PG_CTL_TIMEOUT_S: &str = "2592000";
 /// Marks a replacement directory whose entries are being moved, after the old data has been removed.
 const MOVING: &str = "synapsedb.moving";
@@ -144,7 +144,7 @@ impl ServerControl<'_> {
         })
     }
 
-    /// The command inherits the log. A pipe would stay open for as long as the server that it starts.
+    /// Runs a control command, which inherits the log. A pipe would stay open for as long as the started server runs.
     fn run(self, key: &str, command: &str, report: impl FnMut(&str)) -> Result<()> {
         let mut shell = Command::new("/bin/sh");
         shell.env(
@@ -177,8 +177,9 @@ pub(crate) fn replace_dir(new: &Path, dir: &Path) -> Result<()> {
     publish_dir(new, dir)
 }
 
-/// The directory itself can be a mount point, and its configuration files, certificates and logs are the operator's.
-/// `global` has the control file. It goes first and returns last, so that no server starts on partial data.
+/// Replaces the data inside `dir`, because the directory itself can be a mount point, and its configuration files,
+/// certificates and logs belong to the operator. `global`, which has the control file, is removed first and moved in
+/// last, so that no server starts on partial data.
 fn replace_entries(new: &Path, dir: &Path) -> Result<()> {
     if !new.join(MOVING).exists() {
         ensure!(

@@ -60,7 +60,7 @@ pub struct ExitWatch {
 }
 
 impl ExitWatch {
-    /// Earlier exits do not count.
+    /// Starts watching a node's agent. Earlier exits do not count.
     pub fn new(cluster: &Cluster, node: &Node) -> Self {
         let file = cluster.node_dir(node.id).join(EXIT_FILE);
         Self {
@@ -157,7 +157,7 @@ pub fn stop_worker(node_dir: &Path) {
 /// Runs the agents until `stop` is cancelled, then stops them and their servers. `program` is the agent's binary.
 ///
 /// # Errors
-/// When another supervisor runs; then nothing is started.
+/// Another supervisor is running. Nothing is started in that case.
 pub async fn run(cluster: &Cluster, program: &Path, stop: Shutdown) -> Result<()> {
     let _lock = PidFile::acquire(&cluster.supervisor_pid_file())?;
     let mut watches = tokio::task::JoinSet::new();
@@ -218,7 +218,7 @@ struct AgentMonitor {
 /// A running agent.
 struct Agent {
     process: Process,
-    /// `None` when it was adopted.
+    /// The child process; `None` if the agent was adopted.
     child: Option<Child>,
     /// The PID file that the agent holds.
     pid_file: PathBuf,
@@ -280,7 +280,8 @@ impl AgentMonitor {
             tokio::task::spawn_blocking(move || std::fs::write(file, exit));
             if born.elapsed() > STABLE {
                 wait = RETRY_MIN;
-                // Restart a killed agent before its lease ends. A process that stopped the agent may want its place.
+                // Restart a killed agent before its lease expires. Any other agent is restarted after a delay,
+                // because the process that stopped the agent may need to take its place.
                 if was_killed {
                     continue;
                 }

@@ -12,8 +12,9 @@ use synapsedb_replication::upgrade;
 use crate::config::AgentConfig;
 use crate::workspace::ISOLATION;
 
-/// Nothing may write to the old server once its last commit has been published, and `pg_upgrade` rejects a slot with
-/// unread WAL. Archiving remains on, because the node continues on this server if the upgrade fails.
+/// The settings of the old server during the upgrade. Nothing may write to that server once its last commit has been
+/// published, and `pg_upgrade` rejects a slot with unread WAL. Archiving remains on, because the node continues on this
+/// server if the upgrade fails.
 const OLD_SERVER: [&str; 3] =
     ["autovacuum=off", "max_logical_replication_workers=0", "max_worker_processes=0"];
 

@@ -13,8 +13,8 @@ use crate::config::AgentConfig;
 /// The longest path of a socket's directory that leaves room for the socket's name.
 const SOCKET_DIR_BYTES_MAX: usize = 88;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A copy must not take the memory of the running server, nor act in its place through subscriptions, background
-/// workers or the operator's archive.
+/// The settings that isolate a private server. A copy must not take the memory of the running server, nor act in its
+/// place through subscriptions, background workers or the operator's archive.
 pub(crate) const ISOLATION: [&str; 6] = [
     "shared_buffers=128MB",
     "huge_pages=off",

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// Separates the name of an omitted file from its size.
 pub const OMITTED: &str = ".omitted-";
 const BLOCK_BYTES: usize = 512;
-/// The server sends archives and WAL in much smaller messages.
+/// The maximum message size. The server sends archives and WAL in much smaller messages.
 const MESSAGE_BYTES_MAX: u32 = 64 << 20;
 
 /// Relations by the OID of their database and their file node. Each has the form `16384/16402`.

@@ -44,7 +44,7 @@ pub enum BackupChunk {
 /// A base backup that is being sent.
 pub struct BaseBackup {
     reader: Reader,
-    /// Dropping it ends the session.
+    /// Dropping the writer ends the session.
     _writer: Writer,
     start: Lsn,
     timeline: u32,
@@ -105,7 +105,7 @@ impl BaseBackup {
         self.timeline
     }
 
-    /// How much the server expects to send.
+    /// The number of bytes that the server expects to send.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -171,7 +171,7 @@ impl Config {
 }
 
 impl fmt::Debug for Config {
-    /// Everything but the password.
+    /// Formats the parameters without the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
             .field("host", &self.host)

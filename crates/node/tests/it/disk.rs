@@ -10,7 +10,7 @@ use crate::{NOTICED, cluster, failover, skip};
 /// The size of the small disk: enough for an empty spool or Raft log.
 const DISK_BYTES: u64 = 64 << 20;
 
-/// Starts the agent again if the full disk has ended it.
+/// Restarts the agent if it has exited because of the full disk.
 fn revive(node: &Node) {
     if node.ended().is_some() {
         node.kill_agent();

@@ -89,7 +89,7 @@ async fn servers_and_clients_authenticate_with_certificates() {
     }
     cluster.start().await;
 
-    // Managed servers offer no TLS by default: only the primary's own agent reaches it, by its Unix socket.
+    // Managed servers offer no TLS by default, so only the primary's own agent can connect, through the Unix socket.
     eventually("an agent says what it misses", NOTICED, async || {
         let (answers, errors) = ask_often(&cluster).await;
         let other = |answer: &String| answer != "f";

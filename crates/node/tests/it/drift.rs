@@ -1,4 +1,4 @@
-//! Schema drift: differences between the nodes' schemas are reported, and warnings end with their cause.
+//! Schema drift: differences between the nodes' schemas are reported, and a warning clears once its cause is removed.
 
 use serde_json::{Value, json};
 use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
@@ -22,7 +22,7 @@ const OBJECTS: &str = "
     create table log_1 partition of log for values from (0) to (10);
     insert into item (name) values ('a'), ('a')";
 
-/// A change on one node, the object and the property in which it shows, and the statement that reverts it.
+/// Each case has a change on one node, the affected object and property, and the statement that reverts the change.
 const CHANGES: [[&str; 4]; 13] = [
     ["alter table item add w int", "table public.item", "column w", "alter table item drop w"],
     [

@@ -1,4 +1,4 @@
-//! Drivers as their users use them, through all endpoints: prepared statements, COPY, cancel, pipelining, errors,
+//! Typical use of client drivers through all endpoints: prepared statements, COPY, cancel, pipelining, errors,
 //! settings, notifications and temporary tables. The scripts are in `drivers/`; each prints the names of its checks.
 
 mod sqlx_driver;
@@ -17,7 +17,7 @@ use crate::skip;
 /// How long a script may take.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Runs a driver's script at all endpoints; it has to print these checks.
+/// Runs a driver's script against all endpoints. The script must print the names in `checks`.
 async fn drive(name: &str, command: impl Fn() -> Command, checks: &[&str]) {
     let cluster = routed().await;
     for way in [Way::Read, Way::Write, Way::Split] {
@@ -52,7 +52,7 @@ pub fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/drivers").join(name)
 }
 
-/// The interpreter for which distributions package their drivers, if it can load a module.
+/// The first Python interpreter that can import `module`. Prefers the system's, which has the packaged drivers.
 pub fn python(module: &str) -> Option<PathBuf> {
     let interpreters = ["/usr/bin/python3", "python3"].map(PathBuf::from);
     interpreters.into_iter().find(|interpreter| {
@@ -242,7 +242,7 @@ async fn rolled_back(server: &Server) {
     assert_eq!(count, ["0"]);
 }
 
-/// Settings and temporary tables.
+/// Checks that a session keeps its settings and temporary tables.
 async fn kept(server: &Server) {
     let session = server.session().await;
     let set = "set search_path = elsewhere, public; set timezone = 'Asia/Tokyo'; create temp table mine (v text)";

@@ -11,7 +11,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, Shared, eventually};
 
 use crate::{NOTICED, binary};
 
-/// The cluster whose class is `quorum`.
+/// The shared cluster whose durability class is `quorum`.
 static QUORUM: Shared = Shared::new();
 
 async fn quorum() -> Borrowed {
@@ -148,7 +148,7 @@ async fn commits_with_nothing_to_replicate_do_not_hang() {
     assert!(took < NOTICED, "15 commits took {took:?}");
 }
 
-/// Inserts one row in the background; true as soon as it was acknowledged.
+/// Inserts one row in the background. The returned flag is set when the commit is acknowledged.
 fn insert(node: &Node, sql: &str) -> (Arc<AtomicBool>, tokio::task::JoinHandle<()>) {
     let (server, sql) = (node.server().clone(), sql.to_owned());
     let done = Arc::new(AtomicBool::new(false));
@@ -272,7 +272,7 @@ async fn an_unreachable_peer_causes_spool_retention_but_no_wal_retention() {
     cluster.assert_equal_rows().await;
 }
 
-/// Two commits of class `applied` on one row, each of which keeps the other from being applied: both must end.
+/// Two commits of class `applied` on the same row block each other's apply. Both commits must still return.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_of_class_applied_that_wait_for_each_other_are_released() {
     let cluster = binary().lay_out(2);

@@ -1,4 +1,4 @@
-//! The expressions that peers evaluate again have the results that they had for the writer.
+//! Expressions that peers re-evaluate return the same results as on the node that wrote the row.
 
 use synapsedb_dev::{Cluster, eventually};
 
@@ -130,7 +130,7 @@ async fn barriers_recompute_nothing(cluster: &Cluster) {
     assert_eq!(cluster.node(2).agent_server().rows(update).await, ["119"]);
 }
 
-/// A pattern with a backslash recognizes the roles that must not be replicated.
+/// The pattern that matches unreplicated roles contains a backslash, so it must not depend on the session's settings.
 async fn patterns_are_independent_of_the_session(cluster: &Cluster) {
     let shared = "begin; set local standard_conforming_strings = off; create role synapsedb_rls_1_1 bypassrls;
         select count(*) from synapsedb.globals_now() where name ~ 'rls'; rollback";

@@ -29,7 +29,7 @@ pub async fn cluster(configure: impl Fn(&Node)) -> Cluster {
     cluster
 }
 
-/// The port of a server that the cluster does not have.
+/// The port of a node's own write endpoint. Reuses the PostgreSQL port of a node that the cluster does not have.
 fn port(cluster: &Cluster, node: u16) -> u16 {
     cluster.ports().postgres(node + 3)
 }
@@ -53,7 +53,7 @@ async fn replaced(asked: &Node, before: u64) {
     .await;
 }
 
-/// Waits until a command prints this, whatever its exit code is.
+/// Waits until the output of a command contains `words`, regardless of the exit code.
 pub async fn says(cluster: &Cluster, arguments: &[&str], words: &str) {
     eventually(&format!("{arguments:?} says {words:?}"), NOTICED, async || {
         let output =
@@ -74,7 +74,8 @@ pub async fn resume(cluster: &Cluster) {
     says(cluster, &["resume"], "Failover is on").await;
 }
 
-/// For tests that rely on one primary: an overloaded machine can silence it for longer than the default permits.
+/// Delays failover, for tests that rely on a stable primary. On an overloaded machine, the primary can be unresponsive
+/// for longer than the default permits.
 pub fn tolerate_silence(node: &Node) {
     node.configure("failover.reachable_age_ms", 5_000);
 }
@@ -149,7 +150,7 @@ async fn a_primary_that_cannot_decode_its_wal_is_replaced() {
 async fn a_new_primary_applies_all_quorum_commits_and_the_last_node_can_recover() {
     let mut cluster = cluster(|node| {
         node.configure("replication.durability.class", "quorum");
-        // The new primary would otherwise terminate the sessions that hold it up.
+        // The new primary would otherwise terminate the sessions that block its catch-up.
         node.configure("failover.catch_up_ms", 60_000);
     })
     .await;
@@ -157,7 +158,7 @@ async fn a_new_primary_applies_all_quorum_commits_and_the_last_node_can_recover(
     cluster.all_show("select count(*) from held", &["0"]).await;
     // A statement waits longer for a takeover than a login does.
     let endpoint = router(&cluster, 2).session().await;
-    // The others receive it, and cannot apply it.
+    // The other nodes receive the next transaction, but these locks keep them from applying it.
     let holders = [cluster.node(2).session().await, cluster.node(3).session().await];
     for holder in &holders {
         holder.rows("begin; lock table held in share mode").await.unwrap();
@@ -182,7 +183,7 @@ async fn a_new_primary_applies_all_quorum_commits_and_the_last_node_can_recover(
     says(&cluster, &["recover"], "Specify --yes").await;
     let said = cluster.command(&["recover", "--yes"]);
     assert!(said.contains("Node 3 does not respond") && said.contains("are lost"), "{said}");
-    // The command has stopped it, which the fixture does not know.
+    // The command has stopped the agent without the fixture's knowledge.
     cluster.node(2).kill_agent();
     cluster.start().await;
     assert_eq!(router(&cluster, 2).value(COUNT).await, "3");
@@ -381,7 +382,7 @@ async fn a_transaction_abandoned_during_a_partition_does_not_block_replication()
     }
     let cluster = cluster(|_| {}).await;
     let session = router(&cluster, 2).session().await;
-    // As on an attached server that has the system's default.
+    // Simulates an attached server that uses the operating system's default keepalive time.
     session.rows(&format!("begin; set local tcp_keepalives_idle = 7200; {COUNT}")).await.unwrap();
     let port = session.rows("select inet_client_port()").await.unwrap()[0].parse().unwrap();
     let table = format!("synapsedb_abandoned_{port}");
@@ -430,7 +431,7 @@ async fn a_frozen_server_blocks_neither_its_sessions_nor_logins_on_its_node() {
     .await;
     let session = router(&cluster, 1).session().await;
     session.rows("begin; insert into counted values (2, 0)").await.unwrap();
-    // The one connection of node 2 has to get this client's settings again.
+    // Node 2's only server connection must be given the settings of client `unlike` again.
     let (unlike, last) = (router(&cluster, 2).session().await, router(&cluster, 2).session().await);
     unlike.rows("set work_mem = '5MB'").await.unwrap();
     last.rows(WHERE).await.unwrap();

@@ -15,8 +15,8 @@ const DELAY: &str = "synapsedb_replication_flow_control_delay_seconds";
 const EXPECTED: &str = "synapsedb_failover_expected_seconds";
 const INSERT: &str = "insert into slow default values";
 
-/// A peer applies at most 20 rows per second, unless one of its sessions holds the advisory lock. Unlike a trigger, a
-/// constraint permits runs.
+/// A peer applies at most 20 rows per second, unless one of its sessions holds the advisory lock. The delay is in a
+/// constraint, because a trigger would prevent the transactions from being applied in runs.
 const SCHEMA: &str = "create function pause() returns bool language plpgsql as $$ begin
         perform pg_sleep(0.05) where current_setting('session_replication_role') = 'replica'
             and pg_try_advisory_xact_lock_shared(1); return true; end $$;

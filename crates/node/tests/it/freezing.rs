@@ -74,7 +74,7 @@ async fn active_and_suspended_databases_survive_wraparound_and_freezing() {
     }
 }
 
-/// Node 2 inherits a record that nothing of node 2 is applied. That record is false for a copy of node 2.
+/// Node 2 inherits a record that none of its transactions are applied. On a copy of node 2, that record is false.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_a_joined_node_does_not_repeat_its_transactions() {
     let Some(mut cluster) = cluster_on_18(1, |_| {}).await else { return };

@@ -58,7 +58,7 @@ async fn role_changes_are_replicated_to_all_nodes() {
         .await;
 }
 
-/// The role was created just before, in the same transaction or in another.
+/// The role is created immediately before the statement that names it, in the same or an earlier transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_is_replicated_before_the_statements_that_name_it() {
     let cluster = shared().await;

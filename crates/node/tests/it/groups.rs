@@ -8,10 +8,10 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::{NOTICED, binary};
 
 static CLUSTER: Shared = Shared::new();
-/// One test at a time: each stops agents for a moment.
+/// Serializes the tests, because each test briefly stops agents.
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// The attempts to get transactions into one group, which depends on timing.
+/// The maximum number of attempts to get transactions into one group, which depends on timing.
 const TRIES: i32 = 8;
 
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {
@@ -27,7 +27,7 @@ async fn repeat(node: &Node, from: i32, to: i32, statement: &str) {
     tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
-/// A table on all nodes, of which node 2 applies inserts and updates of node 1 by procedures.
+/// Creates a table on all nodes, and writes enough rows that node 2 applies node 1's inserts and updates by procedures.
 async fn table(cluster: &Cluster, table: &str) {
     let origin = cluster.node(1);
     origin.sql(&format!("create table {table} (id int primary key, v text)")).await;

@@ -8,7 +8,7 @@ use synapsedb_dev::{Cluster, HttpPort, Node, eventually};
 
 use crate::{NOTICED, binary, cluster, skip};
 
-/// How long a refused agent may take to end, its server's start included.
+/// How long a refused agent may take to exit, including the startup of its server.
 const REFUSED: Duration = NOTICED;
 
 fn copy(from: &Path, to: &Path) {
@@ -21,7 +21,7 @@ fn replace(with: &Path, at: &Path) {
     copy(with, at);
 }
 
-/// The newer directory with one part of the older.
+/// Replaces the node's directory with `new`, except for `part`, which is taken from `old`.
 fn mix(new: &Path, old: &Path, part: &str, node: &Node) {
     replace(new, node.folder());
     replace(&old.join(part), &node.folder().join(part));
@@ -34,8 +34,8 @@ async fn as_before(other: &Node) {
     .await;
 }
 
-/// Asserts that the current directory is refused for this reason. Raft may have sent it entries before that, on which
-/// the other nodes then rely, so the newer directory gets them too.
+/// Asserts that the node refuses to start with its current directory, for `reason`. Raft may already have sent the node
+/// entries on which the other nodes rely, so the Raft log is copied to the directory `new`.
 fn refuses(node: &Node, new: &Path, reason: &str) {
     let log = node.refuses_to_start(REFUSED);
     assert!(log.contains(reason), "{log}");
@@ -52,8 +52,8 @@ async fn write(node: &Node, from: u32, to: u32) {
     .await;
 }
 
-/// Writes until the WAL of a node that starts from 100 rows is past `end`, where another server of its number was when
-/// it was about to stop.
+/// Writes on a node that starts with 100 rows until its WAL is past `end`, the position of another server with the same
+/// node ID shortly before that server stopped.
 async fn past(node: &Node, end: &str) {
     // Allows for what that server wrote afterwards.
     const STOPPING: u32 = 1 << 20;
@@ -107,7 +107,7 @@ async fn older_spool(cluster: &Cluster, new: &Path, old: &Path) -> Option<String
         for other in [2, 3].map(|other| cluster.node(other)) {
             other.shows(rows, &["200|200"]).await.unwrap();
         }
-        // Raft may have sent it entries before it exited.
+        // Raft may have sent the agent entries before the agent exited.
         replace(&node.folder().join("raft"), &new.join("raft"));
         None
     } else {

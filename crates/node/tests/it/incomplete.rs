@@ -22,7 +22,7 @@ async fn await_incomplete(witness: &Node, nodes: &[&Node]) {
     await_listed(witness, "gaps", nodes).await;
 }
 
-/// The same for suspect nodes.
+/// Like [`await_incomplete`], for suspect nodes.
 pub(crate) async fn await_suspect(witness: &Node, nodes: &[&Node]) {
     await_listed(witness, "suspects", nodes).await;
 }

@@ -20,7 +20,7 @@ async fn rows_read(cluster: &Cluster, table: &str, sql: &str) -> u64 {
     let read = statistic("seq_tup_read + coalesce(idx_tup_fetch, 0)");
     let peer = cluster.node(2);
     let before: u64 = peer.value(&read).await.parse().unwrap();
-    // The apply session reports its counters together, so the last change shows when all are there.
+    // The apply session reports all its counters together, so they are complete once the final insert is counted.
     let inserted = statistic("n_tup_ins");
     let expected: u64 = peer.value(&inserted).await.parse().unwrap();
     cluster.node(1).sql(sql).await;

@@ -10,7 +10,7 @@ async fn progress(node: &Node) -> String {
     agent(node).value(own).await
 }
 
-/// Kills the agent, and leaves the progress of node 1 as if a worker had applied what came after `lane`.
+/// Kills the agent, and records node 1's progress as if a worker had applied the transactions after position `lane`.
 async fn leave_to_a_worker(node: &Node, lane: &str) {
     node.kill_agent();
     let through = progress(node).await;
@@ -28,7 +28,7 @@ async fn leave_to_a_worker(node: &Node, lane: &str) {
         set.map(|_| ()).map_err(|error| format!("{error:#}"))
     })
     .await;
-    // Otherwise a crash would undo it.
+    // Without a checkpoint, a crash would undo the change of the origins.
     agent(node).sql("checkpoint").await;
     assert_eq!(progress(node).await, lane);
 }

@@ -1,4 +1,4 @@
-//! Transactions far larger than memory should hold pass through the agents in bounded memory.
+//! Agents replicate very large transactions in bounded memory.
 
 use synapsedb_dev::cluster::EQUAL_TIMEOUT;
 use synapsedb_dev::shared::Exclusive;
@@ -7,7 +7,7 @@ use synapsedb_dev::{Cluster, Shared, eventually};
 use crate::conflicts::concurrently;
 use crate::{binary, cluster};
 
-/// The most resident memory an agent may have had: the goal for a transaction of any size.
+/// The limit on an agent's peak resident memory, which is the goal for a transaction of any size.
 const AGENT_BYTES_MAX: u64 = 256 << 20;
 /// Rows of the large transaction; the benchmark takes a million.
 const ROWS: u32 = 200_000;
@@ -85,7 +85,7 @@ async fn a_load_that_empties_its_table_first(cluster: &Cluster) {
     assert_eq!([slowly(2).await, slowly(3).await], before, "they went row by row");
 }
 
-/// How often a step is repeated that needs a transaction to be still in transfer.
+/// The maximum number of attempts of a step that requires a transaction to be still in transfer.
 const ATTEMPTS: u32 = 5;
 
 /// Waits until node 2 has begun to write to the table, or already has the row with the last ID.

@@ -13,7 +13,7 @@ const SETTINGS: &str =
 const PASSWORD: &str = "remote:s3cret";
 const TOTALS: &str = "select count(*), sum(v), (select count(*) from log) from item";
 
-/// The keyless table would show an echo as a duplicate.
+/// Writes to both tables. A change that is replicated back to its source would be a duplicate in the keyless table.
 async fn write(server: &Server, id: i32) {
     let sql = format!(
         "insert into item values ({id}, 0); update item set v = v + 1; insert into log values ({id})"
@@ -29,7 +29,7 @@ async fn await_totals(cluster: &Cluster, remote: &Server, writes: i32) {
     }
 }
 
-/// `None` if pglogical is not installed.
+/// Starts the remote pglogical server. Returns `None` if pglogical is not installed.
 async fn remote_server(cluster: &Cluster) -> Option<Postgres> {
     let is_available = "select current_setting('server_version_num')::int / 10000
         from pg_available_extensions where name = 'pglogical'";
@@ -188,7 +188,7 @@ async fn load_pglogical(cluster: &Cluster) {
     failover::make_primary(cluster, 1).await;
 }
 
-/// Otherwise the update of the new primary would not find the row of the former one.
+/// Without the wait, the new primary's update would not find the former primary's row on the remote server.
 async fn a_switchover_waits_for_the_link(cluster: &Cluster, remote: &Server) {
     let blocker = remote.session().await;
     blocker.rows("begin; lock table log").await.unwrap();

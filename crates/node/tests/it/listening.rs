@@ -80,7 +80,7 @@ async fn a_notification_is_delivered_on_the_node_where_it_was_sent() {
         while heard.last() != Some(&format!("A other heard here {id}")) {
             heard.push(next(client).await);
         }
-        // Of those that were for the clients before it, it has heard what was sent here.
+        // The client has not received the notifications that were just sent on the two other nodes.
         let of = format!("of {}", id - 1);
         assert!(!heard.iter().any(|line| line.ends_with(&of)), "client {which}: {heard:?}");
         let of = format!("of {}", id - 2);
@@ -201,7 +201,7 @@ async fn listeners_block_neither_operators_nor_drop_database() {
     let hubs = "select count(*) from pg_stat_activity where datname = 'listened'
         and application_name = 'synapsedb: LISTEN'";
     let (mut one, mut two) = (listening(&server, "a").await, listening(&server, "b").await);
-    // The response to LISTEN does not wait for it.
+    // The response to LISTEN does not wait for the shared listener to open.
     eventually("a shared listener is open", NOTICED, async || {
         let found = agent.value(hubs).await;
         if found == "0" { Err(found) } else { Ok(()) }
@@ -267,7 +267,7 @@ async fn a_listener_stays_on_a_node_that_lags() {
     assert_eq!(node_of(&cluster, &mut client).await.number(), here.number());
     here.sql("notify behind, 'still heard'").await;
     assert_eq!(next(&mut client).await, "A other behind still heard");
-    // Until long after the node counts as behind.
+    // Continues until long after the node is considered to be lagging.
     let since = std::time::Instant::now();
     while since.elapsed() < std::time::Duration::from_secs(3) {
         assert_eq!(client.query("listen more").await, ["C LISTEN", "Z I"]);

@@ -9,11 +9,11 @@ use crate::{NOTICED, binary};
 
 const PASSWORD: &str = "not the default";
 
-/// The machines, whose nodes are stopped regardless of the test's result.
+/// The hosts of the test. Their nodes are stopped regardless of the test's result.
 struct Site(Machines);
 
 impl Site {
-    /// `None` if the test is skipped.
+    /// Creates the hosts. Returns `None` if the test is skipped.
     fn new() -> Option<Self> {
         let machines = Machines::new(3).unwrap();
         if machines.is_none() {

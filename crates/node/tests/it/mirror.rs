@@ -1,5 +1,5 @@
-//! A part of PostgreSQL's own regression tests, after which all nodes hold the same. `cargo dev mirror` runs all of
-//! them.
+//! Runs a subset of PostgreSQL's regression tests, after which all nodes must have the same data. `cargo dev mirror`
+//! runs all of the tests.
 
 use synapsedb_dev::mirror::{self, Options};
 use synapsedb_dev::regress::suite::Chosen;

@@ -5,7 +5,7 @@ use synapsedb_dev::{Cluster, HttpPort, eventually};
 
 use crate::NOTICED;
 
-/// Returns the response to a refused change of the members.
+/// Requests a membership change. If the change is refused, the error is the response body.
 async fn change(cluster: &Cluster, body: Value) -> Result<(), String> {
     let url = cluster.node(1).url(HttpPort::Raft, "/raft/members");
     let request = move || {

@@ -21,7 +21,7 @@ use crate::{NOTICED, agent, binary};
 static CLUSTER: Shared = Shared::new();
 static TURN: Mutex<()> = Mutex::const_new(());
 
-/// The cluster of these tests. On a machine that is busy with other tests a server comes back late.
+/// The shared cluster of these tests. On a machine that is busy with other tests, a server is slow to restart.
 async fn shared() -> Borrowed {
     let patient = |cluster: &Cluster| {
         for node in cluster.nodes() {
@@ -323,7 +323,7 @@ async fn end_the_waiting(node: &Node) {
     .await;
 }
 
-/// Makes commits that wait for members wait for a standby that never connects, or reverts that.
+/// Sets `synchronous_standby_names`, to make synchronous commits wait for a nonexistent standby, or to revert that.
 async fn set_standby(node: &Node, name: &str) {
     agent(node).sql(&format!("alter system set synchronous_standby_names = '{name}'")).await;
     agent(node).sql("select pg_reload_conf()").await;
@@ -388,7 +388,7 @@ async fn a_commit_that_took_effect_is_reported_as_committed() {
     cluster.all_show("select count(*) from late", &["6"]).await;
 }
 
-/// The client finds out at its COMMIT that its transaction is lost.
+/// A client whose transaction was lost earlier receives the error at COMMIT.
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_of_a_previously_lost_transaction_fails() {
     let _turn = TURN.lock().await;
@@ -455,7 +455,7 @@ async fn only_a_deliberate_termination_ends_the_session() {
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
 }
 
-/// The same load, with a router that is configured to write no markers.
+/// Runs the same load with a router that is configured to write no outcome markers.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_markers_an_interrupted_commit_has_an_unknown_outcome() {
     let laid_out = binary().lay_out(1);

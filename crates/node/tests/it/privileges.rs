@@ -13,7 +13,7 @@ mod owner_groups;
 mod owner_types;
 
 static CLUSTER: Shared = Shared::new();
-/// One test at a time: they change the whole database or pause agents.
+/// Serializes the tests, because they change the whole database or pause agents.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 async fn cluster() -> (impl std::ops::Deref<Target = Cluster>, MutexGuard<'static, ()>) {

@@ -23,7 +23,7 @@ async fn create_table(cluster: &Cluster) {
     cluster.all_show("select count(*) from t", &[&cluster.nodes().len().to_string()]).await;
 }
 
-/// DDL needs a Raft quorum.
+/// Checks that the cluster is in service by running DDL, which needs a Raft quorum.
 async fn expect_service(cluster: &Cluster, rows: &str) {
     let alter = "alter table t add column if not exists v int";
     eventually("DDL succeeds", NOTICED, async || cluster.write_endpoint().shows(alter, &[]).await)
@@ -288,7 +288,7 @@ async fn doctor_and_status_do_not_count_a_leaving_node_as_a_voter() {
     cluster.forget(2);
     says(&cluster, &["status"], "run `synapsedb recover`").await;
     says(&cluster, &["recover", "--yes"], "The lost nodes are removed").await;
-    // The command has stopped an agent, which the fixture does not know.
+    // The command has stopped an agent without the fixture's knowledge.
     cluster.nodes().iter().for_each(Node::kill_agent);
     cluster.nodes().iter().for_each(Node::start);
     expect_service(&cluster, "3").await;

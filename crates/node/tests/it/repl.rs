@@ -165,7 +165,7 @@ async fn conflicts_of_all_nodes_are_listed_and_filtered() {
     let (code, _, error) = run(&cluster, &["conflicts", "ls"], &["--since", "the other day"]);
     assert!(code == 1 && error.contains("the other day"), "{error}");
 
-    // None of it is replicated, and a node that is down is reported.
+    // The conflict log is not replicated, so the command reports a node that is down as not included.
     cluster.node(3).kill_agent();
     let (code, text, error) = run(&cluster, &["conflicts", "ls"], &["-o", "json"]);
     let shown: Value = serde_json::from_str(&text).unwrap();

@@ -23,12 +23,12 @@ pub async fn routed() -> Borrowed {
     CLUSTER.sized(binary(), 1, small).await
 }
 
-/// Such a node for a test that may bring its server down.
+/// A node like that of [`routed`], for a test that may bring its server down.
 pub async fn routed_apart() -> Borrowed {
     APART.sized(binary(), 1, small).await
 }
 
-/// Three such nodes, over whose agents the kernel spreads the clients. Node 1 is the primary.
+/// Three nodes like that of [`routed`]; the kernel spreads the clients over their agents. Node 1 is the primary.
 pub async fn routed_by_three() -> Borrowed {
     let cluster = THREE_AGENTS.configured(binary(), small).await;
     // The databases of these tests exist only on node 1.

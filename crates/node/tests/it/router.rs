@@ -1,4 +1,4 @@
-//! The two endpoints: sessions reach a healthy node, writes the primary, and both outlive a node.
+//! The two endpoints: sessions reach a healthy node, writes reach the primary, and both survive the loss of a node.
 
 use std::process::Command;
 

@@ -177,7 +177,7 @@ async fn triggers_fire_once_where_the_row_was_written() {
         .await;
     cluster.all_show("select count(*) from pg_trigger where tgname = 'watched_note'", &["1"]).await;
     cluster.node(2).sql("insert into watched values (1, 1), (2, 2)").await;
-    // Fired again on the others, the second insert into the log would break its key and stop the stream.
+    // If the trigger fired again on the other nodes, its insert would violate the log's key and stop the stream.
     cluster.all_show("select id, note from watched_log order by id", &["1|seen", "2|seen"]).await;
     cluster.node(3).sql("insert into watched values (3, 3)").await;
     cluster.all_show("select count(*) from watched_log", &["3"]).await;

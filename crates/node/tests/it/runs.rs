@@ -189,7 +189,7 @@ async fn a_recreated_column_gets_no_values_written_to_the_dropped_column() {
                   update remade set b = 'lost' where id = 5";
     cluster.node(1).sql(writes).await;
     cluster.node(2).sql("insert into remade values (4, 'four', 'lost')").await;
-    // The stream describes the table after this as before it.
+    // The stream's description of the table is the same before and after these changes.
     for change in ["drop column b", "add column b text default 'made'"] {
         cluster.node(3).sql(&format!("alter table remade {change}")).await;
     }
@@ -208,7 +208,7 @@ async fn a_table_is_dropped_and_recreated_between_writes() {
     let _turn = TURN.lock().await;
     let cluster = CLUSTER.cluster(binary()).await;
     let session = cluster.node(1).session().await;
-    // Columns change their places, their types and their names, the table its identity.
+    // The columns change their order, types and names, and the table changes its identity.
     for (columns, values) in [
         ("id int primary key, v text, n int", "i, 'v', i"),
         ("n int, v text, id int primary key", "i, 'v', i"),

@@ -24,7 +24,7 @@ struct Sharded {
     cluster: Cluster,
     /// The primary, then the other nodes.
     nodes: [u16; 3],
-    /// An integer key that each of them owns.
+    /// For each of `nodes`, an integer key that the node owns.
     keys: [i32; 3],
 }
 
@@ -33,7 +33,7 @@ impl Sharded {
         Self::start_in(None, setup).await
     }
 
-    /// With a name, the tables are in an additional database.
+    /// Starts the cluster. If `database` is given, the tables are created in that additional database.
     async fn start_in(database: Option<&str>, setup: &str) -> Self {
         let mut cluster = binary().lay_out(3);
         cluster.switch_split_on();

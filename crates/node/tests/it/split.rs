@@ -133,7 +133,7 @@ async fn a_hidden_write_runs_once_on_the_primary() {
     let primary = primary(&cluster).await;
     let session = cluster.split_endpoint().session().await;
     session.rows("set search_path = split_hidden").await.unwrap();
-    // To a node that is not the primary, if possible.
+    // The statements are routed to a node other than the primary, if possible.
     let mut expected = 0;
     for text in ["select 1 |+| 2", "select 1 |+| 2", "select 2 |+| 1", "select 1; select 1 |+| 2"] {
         assert_eq!(one(&session, text).await, "3", "{text}");

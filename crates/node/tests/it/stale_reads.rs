@@ -141,7 +141,7 @@ async fn writes_and_reads(mut client: Client) -> Tally {
     client.tally
 }
 
-/// Writes at the write endpoint, and carries what it has seen there to a session of the read endpoint.
+/// Writes at the write endpoint, and passes the session's token to a session of the read endpoint.
 async fn carries(mut writer: Client, mut reader: Client) -> Tally {
     let mut value = 0;
     while !writer.is_over() {

@@ -39,7 +39,7 @@ async fn knock(node: &Node, ca: &Path, pair: Option<Pair>) -> usize {
     answer.len()
 }
 
-/// Whether the refusals with this reason have grown beyond `before`.
+/// Waits until the number of refusals with this reason exceeds `before`.
 async fn counted(node: &Node, reason: &str, before: f64) {
     let label = format!("reason=\"{reason}\"");
     eventually(&format!("a refusal is counted as {reason}"), NOTICED, async || {

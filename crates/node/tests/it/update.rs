@@ -141,7 +141,7 @@ async fn clients_keep_their_sessions_while_all_agents_are_replaced() {
         // The lock keeps the two clients from updating the rows in opposite orders.
         say("begin; lock table kept; update kept set v = v + 1; commit");
     };
-    // The second time, the encrypted one comes from a relay.
+    // During the second update, the encrypted connection is served through a relay.
     let mut written = 1;
     for _ in 0..2 {
         written += 2 * supervised.beside(&["update", "run"], &client).await;

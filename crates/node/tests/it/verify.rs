@@ -19,10 +19,10 @@ const ORIGIN: &str = "select pg_replication_origin_create('synapsedb_settle')
     set session_replication_role = replica;
     select pg_replication_origin_session_setup('synapsedb_settle')";
 
-/// The comparisons of a cluster come one after another, and so do the tests that share one.
+/// Serializes the tests that share a cluster, because a cluster runs one comparison at a time.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
-/// A session whose changes the agents do not see: what a defect of replication would leave behind.
+/// Opens a session whose changes the agents do not see, to simulate the effects of a replication defect.
 pub(crate) async fn behind_the_back(node: &Node) -> Session {
     let session = agent(node).session().await;
     // The previous session may still be exiting.
@@ -160,7 +160,7 @@ async fn verify_reports_and_repairs_divergent_rows() {
     let (code, job) = verify(&cluster, &["verified", "--repair", "--from", "1", "--yes"]);
     assert_eq!((code, job["verdict"].as_str()), (0, Some("repaired")), "{job:#}");
     assert_eq!(table(&job)["left"], 0, "{job:#}");
-    // The extra row of node 1 on two nodes, the others on one.
+    // Node 1's extra row is repaired on two nodes, and each other row on one node.
     assert_eq!(table(&job)["repaired"], 5, "{job:#}");
     let (code, job) = verify(&cluster, &["verified"]);
     assert_eq!(code, 0, "{job:#}");
@@ -193,7 +193,7 @@ async fn a_repair_can_delete_rows_that_exist_on_only_one_node() {
     let cluster = shared().await;
     cluster.node(1).sql("create table lonely (id int primary key, v int unique)").await;
     cluster.all_show("select count(*) from lonely", &["0"]).await;
-    // Two values that swapped places: a repair must not stumble over the unique index.
+    // Two rows swap their values: the repair must not violate the unique index.
     cluster.node(1).sql("insert into lonely values (1, 1), (2, 2), (3, 3)").await;
     cluster.all_show("select count(*) from lonely", &["3"]).await;
     spoil(

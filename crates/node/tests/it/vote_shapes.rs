@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::{NOTICED, binary};
 
 static CLUSTER: Shared = Shared::new();
-/// The tests hold back replication, so they take turns.
+/// Serializes the tests, because they hold back replication.
 static TURN: Mutex<()> = Mutex::const_new(());
 
 /// A node applies a row of `gate`, and whatever follows it, only while no session holds advisory lock 7 there.
@@ -88,7 +88,8 @@ impl Votes {
         }
     }
 
-    /// Commits `rival` on a voter. The origin does not apply it while the returned session is open.
+    /// Commits the conflicting transaction `rival` on a voter. The origin does not apply that transaction while the
+    /// returned session is open.
     async fn commit_unseen(&self, rival: &str) -> Session {
         let gate = self.origin().session().await;
         gate.rows("select pg_advisory_lock(7)").await.unwrap();
@@ -97,7 +98,7 @@ impl Votes {
         gate
     }
 
-    /// Asserts that `sql` loses to a rival that it has not seen, with an error that mentions `name`.
+    /// Asserts that `sql` loses to the unseen conflicting transaction `rival`, with an error that mentions `name`.
     async fn assert_loses(&self, rival: &str, sql: &str, name: &str) {
         let gate = self.commit_unseen(rival).await;
         eventually(sql, NOTICED, async || {
@@ -116,7 +117,7 @@ impl Votes {
         rival
     }
 
-    /// Asserts that the vote on `sql` waits for an uncommitted rival, and fails when that rival commits.
+    /// Asserts that the vote on `sql` waits for the open transaction `rival`, and fails when `rival` commits.
     async fn assert_waits_and_loses(&self, rival: &str, sql: &str) {
         let rival = self.open_rival(rival).await;
         let waits = "select count(*) from pg_stat_activity

@@ -60,7 +60,7 @@ impl Agent {
         Ok(serde_json::from_str(&String::from_utf8_lossy(row.get(0)))?)
     }
 
-    /// Returns whether this node had the session.
+    /// Signals a session of this node. Returns whether this node had the session.
     pub(super) async fn signal(&self, request: &SignalRequest) -> Result<bool> {
         let is_target = |id: u64, role: &str| {
             id == request.id && request.usename.as_ref().is_none_or(|wanted| wanted == role)

@@ -18,7 +18,7 @@ use super::session::{ClusterActivity, SessionActivity, SignalRequest};
 /// How long each call waits for a node.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lists the sessions. The routers report before and after the servers, because connections change hands.
+/// Lists the sessions. The routers report before and after the servers, because connections move between clients.
 pub(super) async fn list(agent: &Agent) -> ClusterActivity {
     let members = members(agent);
     let before = call(agent, &members, ROUTER, &(), agent.router_report().map(Ok)).await;
@@ -61,7 +61,7 @@ pub(super) async fn list(agent: &Agent) -> ClusterActivity {
     ClusterActivity { sessions, unreachable }
 }
 
-/// Returns whether the session existed.
+/// Delivers a signal to a session. Returns whether the session existed.
 pub(super) async fn signal(agent: &Agent, request: &SignalRequest) -> Result<bool> {
     let members = members(agent);
     let responses = call(agent, &members, SIGNAL, request, agent.signal(request)).await;

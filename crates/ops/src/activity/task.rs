@@ -38,7 +38,7 @@ struct SignalCall {
     pid: Option<u32>,
 }
 
-/// Never returns.
+/// Serves the requests. Never returns.
 pub(super) async fn run(agent: &Agent, postgres: &postgres::Handle) {
     let mut served = BTreeMap::new();
     loop {
@@ -56,7 +56,7 @@ pub(super) async fn run(agent: &Agent, postgres: &postgres::Handle) {
     }
 }
 
-/// `served` has the latest ticket of each backend slot, so that no signal is sent twice.
+/// Serves the pending requests. `served` has the latest ticket of each backend slot, so that no signal is sent twice.
 async fn serve(agent: &Agent, served: &mut BTreeMap<String, String>) -> Result<()> {
     let client = agent.replication.shared_sql().await?;
     let slots = client.query(include_str!("sql/slots.sql"), &[]).await?;

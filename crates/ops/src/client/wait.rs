@@ -114,7 +114,7 @@ fn work_of_all(nodes: &[Node], copying: Option<NodeId>) -> Work {
     })
 }
 
-/// Agents of earlier releases report no work.
+/// Queries the progress of a node. Agents of earlier releases report no work.
 fn report_of(node: &Node) -> Option<ProgressBody> {
     let started = Instant::now();
     match api::get_within(node, ROUTE, REQUEST_TIMEOUT) {

@@ -40,8 +40,8 @@ pub(super) async fn apply(agent: &Arc<Agent>, client: &Client) -> Result<()> {
     agent.store(&cache).await
 }
 
-/// Has an attached server check parameters, and returns its objection. SQL has no dry run of `ALTER SYSTEM`, so the
-/// values are written and taken back without a reload.
+/// Has an attached server check parameters, and returns its error message. SQL has no dry run of `ALTER SYSTEM`, so the
+/// values are written and then reverted without a reload.
 pub(super) async fn try_out(agent: &Arc<Agent>, settings: &Settings) -> Result<Option<String>> {
     let client = server::session(&agent.postgres).await?;
     let _applied = agent.applied.lock().await;
@@ -54,7 +54,8 @@ pub(super) async fn try_out(agent: &Arc<Agent>, settings: &Settings) -> Result<O
     Ok(rejected?.into_values().next())
 }
 
-/// A data directory that was copied from another node can contain that node's settings.
+/// The initial record for a server whose data directory may have been copied from another node. Such a directory can
+/// contain that node's settings, so the values of all nodes count as written by the agent.
 fn of_copied_server(cache: &Cache) -> AutoConf {
     let mut auto_conf = AutoConf::default();
     let all = cache.configuration.overrides.values().chain([&cache.configuration.settings]);
@@ -64,8 +65,8 @@ fn of_copied_server(cache: &Cache) -> AutoConf {
     auto_conf
 }
 
-/// A supervisor restores the previous file if the server does not start. The changes that awaited the restart are the
-/// suspects; the other lost entries are written again.
+/// Rejects the changes that a supervisor has reverted: it restores the previous file if the server does not start. The
+/// changes that awaited the restart are the presumed cause; the other lost entries are written again.
 fn reject_reverted(cache: &mut Cache, desired: &Settings, actual: &BTreeMap<String, String>) {
     let written = parameters(&cache.auto_conf.written);
     for key in cache.rollout.untested(desired) {

@@ -11,7 +11,7 @@ use super::agent::{Agent, ENCRYPTION_KEYS};
 use crate::config::{Inheritance, flat};
 
 const ENCRYPTS: &str = "config.encrypts";
-/// Short, because a backup after the loss of a node also takes over its WAL archiving.
+/// The timeout is short, because a backup after the loss of a node also takes over that node's WAL archiving.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn serve(agent: &Arc<Agent>) {

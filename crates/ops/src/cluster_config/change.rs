@@ -24,7 +24,7 @@ const VALIDATE: &str = "config.validate";
 const APPLY: &str = "config.apply";
 /// The limit of the serialized configuration, which is part of every copy of the cluster state.
 const BYTES_MAX: usize = 32 * 1024;
-/// How often a change is attempted while other changes come first.
+/// The maximum number of attempts of a change, if concurrent changes commit first.
 const ATTEMPTS: usize = 5;
 
 #[derive(Debug, thiserror::Error)]
@@ -158,7 +158,7 @@ async fn validate_everywhere(
             check_host_rule_support(node, &verdict)?;
         }
         if verdict.is_err() && next.overrides.get(&node) != current.overrides.get(&node) {
-            // This node stands in. The other one checks the settings again when it receives them.
+            // This node validates the settings instead. The other node checks them again when it receives them.
             verdict = tokio::spawn(validate(agent.clone(), next.of(node))).await?;
         }
         match verdict {
@@ -176,7 +176,8 @@ async fn validate_everywhere(
     unchecked.filter(|_| !is_checked).map_or(Ok(()), Err)
 }
 
-/// An agent of an earlier release would discard the key and admit all clients, so each node must accept it once.
+/// Fails unless the node is known to support `router.hba`. An agent of an earlier release would discard the key and
+/// admit all clients, so each node must accept the key once.
 fn check_host_rule_support(node: NodeId, verdict: &Result<Verdict>) -> Result<()> {
     match verdict {
         Err(error) => bail!(

@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Never returns.
+/// Keeps the published zone and priority up to date. Never returns.
 pub(super) async fn run(agent: Arc<Agent>) {
     let (mut states, mut labels) = (agent.cluster.raft.watch(), agent.labels.subscribe());
     let mut last_error = None;

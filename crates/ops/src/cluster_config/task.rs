@@ -101,7 +101,8 @@ async fn pause(agent: &Agent, duration: Duration, was_current: bool) {
     }
 }
 
-/// An agent that its settings cut off from the cluster cannot receive a correction, so it counts as not starting.
+/// Whether untested network settings have cut this agent off from the cluster. Such an agent cannot receive a
+/// correction, so this counts as a failure to start.
 async fn is_isolated(agent: &Agent) -> bool {
     if !has_untested_network_keys(agent) {
         return false;

@@ -76,7 +76,7 @@ struct Validator<'a, 'i> {
 }
 
 impl Validator<'_, '_> {
-    /// A value that is not in the file is a default or has already been rejected, so it is not reported.
+    /// Reports an invalid value, unless it is not in the file: such a value is a default or has already been rejected.
     fn refuse(&mut self, path: &str, text: impl Into<String>) {
         if let Some(place) = self.document.location_of(path) {
             self.problems.add(place, path, text);
@@ -141,7 +141,8 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// A lock wait does not indicate a bad row, so the lock timeout must expire before the row timeout.
+    /// Checks the apply limits. A lock wait does not indicate a bad row, so the lock timeout must expire before the row
+    /// timeout.
     fn apply_limits(&mut self, config: &replication::Config) {
         let (lock_ms, row_ms) = (config.lock_timeout_ms, config.row_timeout_ms);
         self.within("replication.row_timeout_ms", row_ms, 100, 86_400_000);
@@ -169,7 +170,8 @@ impl Validator<'_, '_> {
         self.within("replication.parallel_apply_workers_max", workers, 0, 64);
     }
 
-    /// The first two become `logical_decoding_work_mem` unless they are zero, and must be what the server accepts.
+    /// Checks the memory limits. The decoding limit and the streaming threshold become `logical_decoding_work_mem`
+    /// unless they are zero, so they must be in the range that the server accepts.
     fn replication_memory(&mut self, config: &replication::Config) {
         for (key, bytes) in [
             ("replication.decode_memory_bytes", config.decode_memory_bytes),
@@ -183,7 +185,8 @@ impl Validator<'_, '_> {
         self.within("replication.history_memory_bytes", bytes, 16 << 10, 64 << 30);
     }
 
-    /// The outcome of an interrupted commit is queried only for as long as it can be retained.
+    /// Checks the limits for commit outcomes. The outcome of an interrupted commit is queried only for as long as it
+    /// can be retained.
     fn outcomes(&mut self, config: &AgentConfig) {
         let (max, keep_ms) = (config.replication.outcomes_max, config.replication.outcomes_keep_ms);
         self.within("replication.outcomes_max", max as u64, 1_000, 10_000_000);
@@ -254,7 +257,7 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// The split endpoint needs a separate port.
+    /// Checks the settings of the split endpoint, which needs a separate port.
     fn split(&mut self, config: &AgentConfig) {
         const KEY: &str = "router.split_listen";
         let router = &config.router;
@@ -283,7 +286,8 @@ impl Validator<'_, '_> {
         }
     }
 
-    /// A lag limit that is too short for the measurement interval would exclude nodes at random.
+    /// Checks the read limits. A lag limit too short for the measurement interval would exclude nodes at
+    /// random.
     fn read_bounds(&mut self, config: &AgentConfig) {
         self.within("router.position_timeout_ms", config.router.position_timeout_ms, 10, 60_000);
         let (lag_ms, probe_ms) =

@@ -27,10 +27,10 @@ pub struct Inheritance {
 }
 
 impl Inheritance {
-    /// The service by which an agent provides it.
+    /// The service through which an agent provides this configuration.
     pub const SERVICE: &str = "config.inheritance";
 
-    /// Collects it from the node whose `agent.toml` is `file`.
+    /// Collects the configuration from the node whose `agent.toml` is `file`.
     ///
     /// # Errors
     /// The node's configuration is invalid.
@@ -68,8 +68,8 @@ impl Inheritance {
         self.local.len() < count
     }
 
-    /// Gives it to the node whose `agent.toml` is `file`. That node's agent must not be running. A repeated call
-    /// preserves the operator's corrections to the file.
+    /// Installs the configuration on the node whose `agent.toml` is `file`. That node's agent must not be running. A
+    /// repeated call preserves the operator's corrections to the file.
     ///
     /// # Errors
     /// The settings do not work on this host, or a file cannot be written.

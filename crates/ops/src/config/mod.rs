@@ -252,11 +252,11 @@ impl AgentConfig {
         own(&mut self.postgres.log_file, "postgres.log");
         own(&mut self.http.token_file, "secrets/http.token");
         if self.router.server_tls_ca_file == self.tls.ca {
-            // The default is the same file, but follows its changes.
+            // The default uses the same file, but also follows changes to that file.
             self.router.server_tls_ca_file = PathBuf::new();
         }
         if self.router.without_majority == router::WithoutMajority::Write {
-            // Commits that wait for a quorum would defeat that setting.
+            // Commits that wait for a quorum would defeat `router.without_majority`.
             self.replication.durability.endpoint_class = Class::Local;
         }
         if self.backup.store.trim().is_empty() {

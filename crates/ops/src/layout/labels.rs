@@ -9,7 +9,7 @@ use toml_edit::{DocumentMut, value};
 
 use super::Cluster;
 
-/// Each list is empty, has one value for all nodes, or has one value per node.
+/// The zones and priorities of a command. Each list is empty, has one value for all nodes, or has one value per node.
 #[derive(Clone, Debug, Default)]
 pub struct LabelOptions {
     /// The values of `node.zone`.

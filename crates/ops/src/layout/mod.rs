@@ -51,9 +51,9 @@ pub struct Options {
     pub data: PathBuf,
     /// How many nodes, 1 to 16.
     pub nodes: u16,
-    /// One for each node; empty for all nodes on this machine.
+    /// The host of each node; empty if all nodes run on this machine.
     pub hosts: Vec<Host>,
-    /// `None` for the default ports.
+    /// The base port; `None` for the default ports.
     pub port_base: Option<u16>,
     /// The port of the split endpoint, if any.
     pub split_port: Option<u16>,
@@ -98,10 +98,10 @@ pub struct Cluster {
     /// Whether the configuration of new nodes sets `endpoint_class = "quorum"`. False in clusters of earlier versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     quorum_by_default: bool,
-    /// The same for `failover.incomplete = "reject"`.
+    /// Like `quorum_by_default`, for `failover.incomplete = "reject"`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     rejects_incomplete: bool,
-    /// The same for `router.enforce_fetch_rows_max`.
+    /// Like `quorum_by_default`, for `router.enforce_fetch_rows_max`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     limits_fetches: bool,
     /// The nodes, node 1 first.

@@ -48,8 +48,8 @@ impl Agent {
         self.cluster.raft.has_current_state() && self.cluster.raft.leader().is_some()
     }
 
-    /// Returns the ID of the new job, or of an unfinished job that does the same. A restore test yields to other
-    /// operations.
+    /// Submits a job and returns its ID, or returns the ID of an unfinished job for the same operation. A restore test
+    /// yields to other operations.
     pub(super) async fn submit(&self, operation: &Operation) -> Result<String> {
         let (definition, jobs) = (operation.definition(), self.jobs.table());
         for job in request::unfinished(&jobs).collect::<Vec<_>>() {

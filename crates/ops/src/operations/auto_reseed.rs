@@ -17,7 +17,7 @@ use super::task::{Clearance, Reseed};
 use crate::config::AgentConfig;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A check connects to every database, so the interval grows to this while an obstacle persists.
+/// The maximum interval between checks while an obstacle persists. Each check connects to every database.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// Runs until the future is dropped, and keeps the obstacle in `reason`.

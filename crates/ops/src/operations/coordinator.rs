@@ -26,7 +26,7 @@ use crate::restore::order::RestoreOrder;
 use crate::restore::target;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// How long a node may not report on a task that does not stop its agent.
+/// How long a node may go without reporting on a task that does not stop its agent.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the restored nodes may be unready without making progress.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -45,7 +45,7 @@ pub(super) async fn run(agent: Arc<Agent>, step: Assignment) -> Result<String, S
     let coordinator = Coordinator { agent, step, layout };
     let (node, task, silence_max) = match operation {
         Operation::Update { nodes, scope, timeout_s, is_stall_timeout } => {
-            // A new agent that does not start is silent until the previous one is back.
+            // If the new agent fails to start, the node does not respond until the previous agent runs again.
             let silence_max = Duration::from_secs(timeout_s) + 2 * RECOVERY_TIMEOUT;
             (nodes[index], Task::Restart { scope, timeout_s, is_stall_timeout }, silence_max)
         }
@@ -108,7 +108,7 @@ impl Coordinator {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Waits for a task, and returns the messages of the nodes that have not fallen silent.
+    /// Waits for a task, and returns the messages of the nodes that have not stopped responding.
     async fn collect(
         &self,
         dispatch: &Dispatch,

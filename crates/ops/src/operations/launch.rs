@@ -85,7 +85,7 @@ pub fn reseed(
     options: Reseed,
     progress: &mut dyn Progress,
 ) -> Result<Launched> {
-    // A job waits for the node's agent, which this host's command does not need.
+    // A job would wait for the node's agent, whereas a command on the node's host does not need the agent.
     let is_local =
         options.store.is_some() || !elsewhere(cluster).contains(&node) && !health::runs(node);
     if let Some(agent) = coordinator(cluster).filter(|_| !is_local) {

@@ -96,7 +96,8 @@ impl<'a> Dispatcher<'a> {
     }
 }
 
-/// An unhealthy node comes first, because no other node may stop before it is back. The primary comes last.
+/// The order in which to restart the nodes. An unhealthy node comes first, because no other node may stop before that
+/// node is back. The primary comes last.
 pub(super) fn restart_order(cluster: &Cluster, mut nodes: Vec<&Node>) -> Vec<NodeId> {
     let primary = Agents::new(cluster).state_now().and_then(|state| state.primary);
     nodes.sort_by_cached_key(|node| (health::serves(node), Some(node.id) == primary, node.id));

@@ -6,7 +6,7 @@ use synapsedb_core::job::{Definition, Job, JobTable, Placement, Step};
 
 use super::task::{Dispatch, Reseed, Scope};
 
-/// Operations run one at a time.
+/// The job queue of all operations, which therefore run one at a time.
 const QUEUE: &str = "operations";
 const UPDATE: &str = "update";
 const RESEED: &str = "reseed";
@@ -46,7 +46,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Whether a job does the same. The order of an update's nodes depends on their state, and is ignored.
+    /// Whether a job runs this operation. The order of an update's nodes depends on their state, and is ignored.
     pub(super) fn is_run_by(&self, job: &Job) -> bool {
         let normalized = |mut operation: Self| {
             // The job of an earlier release has no stall timeout.

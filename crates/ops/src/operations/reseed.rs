@@ -79,7 +79,7 @@ fn check_others_ready(cluster: &layout::Cluster, state: &ClusterState, id: NodeI
     Ok(())
 }
 
-/// No operator is watching, so the node votes throughout, and the copy is repeated after a failure.
+/// Runs an automatic reseed. No operator is watching, so the node votes throughout, and a failed copy is repeated.
 fn replace_automatically(
     local: &LocalNode,
     journal: &mut Journal,
@@ -118,7 +118,7 @@ fn replace_automatically(
     ))
 }
 
-/// Clients could still connect to the server after the agent's check.
+/// Repeats the agent's check after the server has stopped, because clients could still connect after the first check.
 fn check_again(local: &LocalNode, clearance: Clearance) -> Result<()> {
     let (config, identity) = (&local.config, local.config.identity()?);
     ensure!(identity.incarnation == clearance.incarnation, "the node has already been reseeded");
@@ -133,7 +133,7 @@ fn check_again(local: &LocalNode, clearance: Clearance) -> Result<()> {
     check_automatic(config, &local.cluster, &Agents::new(&local.cluster).state()?, identity.node)
 }
 
-/// Returns the warnings for the operator.
+/// Replaces the node's data with a copy of another node. Returns the warnings for the operator.
 fn replace_data<'a>(
     local: &'a LocalNode,
     journal: &mut Journal,

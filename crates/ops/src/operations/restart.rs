@@ -80,7 +80,7 @@ pub(super) fn run(
     Ok(format!("Node {} was restarted and is ready.", node.id))
 }
 
-/// Refuses what is known to fail.
+/// Rejects an update that is known to fail.
 fn check(local: &LocalNode, scope: &Scope) -> Result<()> {
     let (id, server) = (local.node.id, &local.config.postgres);
     match scope {
@@ -194,7 +194,7 @@ impl Restart<'_> {
         let can_restart = server.check_restart().is_ok();
         let before = server_start(node).ok();
         if can_restart {
-            // An earlier attempt may have left it stopped.
+            // An earlier attempt may have left the server stopped.
             server.start()?;
         }
         replace_agent(cluster, node)?;

@@ -30,7 +30,7 @@ struct Staged {
     warnings: String,
 }
 
-/// Returns the warnings for the operator.
+/// Stages the restored data in the workspace. Returns the warnings for the operator.
 pub(super) fn stage(
     local: &LocalNode,
     journal: &mut Journal,
@@ -39,7 +39,7 @@ pub(super) fn stage(
     Ok(local.runtime.block_on(staged(local, journal, order))?.warnings)
 }
 
-/// Other nodes may already have discarded their data, so this retries until it succeeds.
+/// Installs the restored data. Retries until it succeeds, because other nodes may already have discarded their data.
 pub(super) fn install(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) -> String {
     let mut stopped = None;
     loop {
@@ -125,7 +125,8 @@ fn replace_data(local: &LocalNode, journal: &mut Journal, order: &RestoreOrder) 
     server.start()
 }
 
-/// Nodes may have joined or left since the files were written, and the new Raft log starts with the members in them.
+/// Writes the node's member list, its identity and `cluster.json`. Nodes may have joined or left since these files were
+/// written, and the new Raft log starts with the members that they list.
 fn write_layout(local: &LocalNode, order: &RestoreOrder, identity: &Identity) -> Result<()> {
     let _lock = layout::lock_directory(&local.cluster.data)?;
     let mut cluster = local.cluster.clone();

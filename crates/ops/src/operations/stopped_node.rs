@@ -32,7 +32,7 @@ impl<'a> StoppedNode<'a> {
         let mut stopped = Self { local, http: None, _lock: None };
         let lock = process::hold_agent(&local.cluster, &local.node, |activity| {
             journal.report(&format!("{what}: {activity}"));
-            // The agent closes its ports before a long checkpoint ends, and the job must not take the node for lost.
+            // The agent closes its ports before a long checkpoint ends, and the job must not consider the node lost.
             stopped.http = stopped.http.take().or_else(|| serve(local).ok());
         })?;
         stopped._lock = Some(lock);

@@ -84,9 +84,9 @@ pub struct Clearance {
 /// A task for some nodes. A job publishes it as its checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Dispatch {
-    /// A node runs a dispatch once.
+    /// The ID of the dispatch. A node runs each dispatch only once.
     pub(super) id: String,
-    /// Absent if a command on the node's host has dispatched the task.
+    /// The ID of the job; absent if a command on the node's host has dispatched the task.
     pub(super) job: Option<String>,
     pub(super) nodes: Vec<NodeId>,
     pub(super) task: Task,

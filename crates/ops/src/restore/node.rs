@@ -34,7 +34,7 @@ pub(crate) async fn prepare(
     shards::restore(plan, server.target(), Some((identity, members))).await?;
     let applied = unapplied::positions(server.target()).await?;
     let (holds, end, timeline) = adopt(&server, plan, identity).await?;
-    // This includes the node's own earlier incarnation: its peers take any lower position for already applied.
+    // This includes the node's own earlier incarnation: its peers treat any lower position as already applied.
     let used = applied
         .iter()
         .flat_map(|(_, positions)| positions.iter())

@@ -69,7 +69,8 @@ async fn restore_database(
             "the other nodes do not know that node {} was reseeded; restore into a new cluster",
             identity.node
         );
-        // Every host must compute the same placement. The primary spreads it once the nodes have published their zones.
+        // Every host must compute the same placement. The primary spreads the replicas over the zones once the nodes
+        // have published their zones.
         placements = placements.retargeted(members, &Zones::new(), &BTreeSet::new(), 1);
         let replicas = placements.0.values_mut().flat_map(|table| table.nodes.values_mut());
         replicas.for_each(|replica| replica.stored = replica.target);

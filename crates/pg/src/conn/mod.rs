@@ -50,7 +50,7 @@ pub struct Reader {
 /// The sending half of a session.
 pub struct Writer {
     half: WriteHalf,
-    /// Sent before `buffer`.
+    /// The shared chunks that are sent before `buffer`.
     shared: VecDeque<Bytes>,
     buffer: BytesMut,
 }
@@ -376,7 +376,7 @@ impl CancelToken {
 }
 
 impl std::fmt::Debug for CancelToken {
-    /// Everything but the secret.
+    /// Formats all fields except the secret key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CancelToken").field("config", &self.config).field("pid", &self.pid).finish()
     }

@@ -207,7 +207,7 @@ pub enum ScramError {
 }
 
 impl ScramError {
-    /// The SQLSTATE with which PostgreSQL reports it.
+    /// The SQLSTATE with which PostgreSQL reports this error.
     pub fn sqlstate(&self) -> &'static str {
         match self {
             Self::Malformed(_) | Self::Mechanism => "08P01",

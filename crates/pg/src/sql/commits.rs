@@ -10,7 +10,7 @@ pub enum Commits {
     /// control statement, or a block that stays open.
     #[default]
     Nothing,
-    /// Once, at its end. The string behaves identically inside a transaction block.
+    /// The string commits once, at its end, and behaves identically inside a transaction block.
     AtEnd,
     /// The string is a single statement that may commit internally or behaves differently inside a transaction block.
     Internally,
@@ -45,7 +45,7 @@ pub enum CommitPoint {
         /// Whether that statement is inside a transaction block.
         in_block: bool,
     },
-    /// Implicitly at its end, and it behaves identically inside a transaction block.
+    /// Implicitly at the end of the string, which behaves identically inside a transaction block.
     AtEnd,
     /// At its end, and possibly inside its only statement, which is CALL or DO.
     Routine,
@@ -226,7 +226,7 @@ impl<'a> Words<'a> {
         self.is(0, &["commit", "end"]) && is_valid || self.prepares()
     }
 
-    /// Where it commits if it is the only statement, outside a transaction block.
+    /// Where the statement commits if it is the only statement and runs outside a transaction block.
     fn commit_point(&self) -> CommitPoint {
         match self.commits() {
             Commits::AtEnd => CommitPoint::AtEnd,

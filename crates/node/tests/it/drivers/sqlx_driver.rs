@@ -70,7 +70,7 @@ async fn prepared(pool: &PgPool) {
     futures_util::future::join_all(workers).await;
 }
 
-/// Committed, rolled back, rolled back by dropping, and rolled back to a savepoint.
+/// Tests transactions that are committed, rolled back, rolled back on drop, and rolled back to a savepoint.
 async fn transactions(pool: &PgPool) {
     let insert = "insert into items values ($1, 'sqlx')";
     let mut transaction = pool.begin().await.unwrap();

@@ -97,7 +97,7 @@ async fn value_that_both_replicas_share_never_overwrites_the_primary() {
     bank.command(&["switchover", "--force", "--to", &a.number().to_string()]);
     assert_eq!(bank.endpoint(a).rows(BOOKS).await, ["100 100 100 100", ""]);
     assert_eq!(c.rows(BOOKS).await, ["7 100 100 100", ""]);
-    // Equality ends the suspicion, whatever has brought it about.
+    // The node is no longer suspect once its rows are equal again, regardless of how they became equal.
     bank.endpoint(a).sql("update accounts set balance = balance").await;
     await_suspect(a, &[]).await;
 }
@@ -281,7 +281,7 @@ async fn rewritten_table_is_verified_early_and_verification_status_survives_a_re
     assert_eq!(b.value("select total from prices").await, "2");
     bank.nodes().iter().for_each(|node| node.kill_agent());
     bank.nodes().iter().for_each(|node| node.start());
-    // The pass can have skipped a table that was being created, which the line names in between.
+    // The pass may have skipped a table that was being created. The status then names it between these two texts.
     await_status(&bank, "last full pass").await;
     await_status(&bank, "; last difference: public.prices").await;
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::router_transparency::wire::Wire;
 
-/// Keys of one writer.
+/// The number of keys reserved for each writer.
 pub const KEYS_OF_ONE: i64 = 10_000_000;
 
 /// How a client writes.
@@ -104,7 +104,7 @@ impl Record {
     /// Compares the reported outcomes with the keys in the table.
     ///
     /// # Panics
-    /// When a client received a wrong outcome.
+    /// If a client received a wrong outcome.
     pub fn compare(&self, rows: &[String]) -> Counts {
         let rows: BTreeSet<i64> = rows.iter().map(|row| row.parse().unwrap()).collect();
         let mut counts = BTreeMap::new();

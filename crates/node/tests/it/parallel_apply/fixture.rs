@@ -39,7 +39,8 @@ pub async fn fallbacks(node: &Node) -> u32 {
     node.metric(FALLBACKS, "").await as u32
 }
 
-/// Waits until all nodes have applied and counted the transactions of node 1. The message makes the mark run alone.
+/// Waits until all nodes have applied and counted the transactions of node 1. The logical message forces the marker
+/// transaction to be applied alone.
 pub async fn catch_up(cluster: &Cluster) {
     let mark =
         "insert into mark select from pg_logical_emit_message(true, 'mark', '') returning id";

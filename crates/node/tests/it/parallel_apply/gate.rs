@@ -7,13 +7,14 @@ use synapsedb_dev::{Cluster, Node, try_eventually};
 
 use super::fixture::{DEPOSIT, warm_up};
 
-/// A transaction of the agent that must run alone can separate those of the test, which are then repeated.
+/// The maximum number of attempts to hold the test's transactions. They are repeated if an agent's own transaction,
+/// which must be applied alone, commits between them.
 const ATTEMPTS: usize = 5;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const WORKERS: &str = "pg_stat_activity where application_name = 'synapsedb apply 1 parallel'";
 
-/// The values are the advisory locks of `gate.sql`.
+/// The point at which the worker is held. The values are the advisory lock keys of `gate.sql`.
 #[derive(Clone, Copy)]
 pub enum Point {
     /// The worker has written its rows, and has not acquired the replication origin yet.
@@ -22,13 +23,13 @@ pub enum Point {
     BeforeCommit = 2,
 }
 
-/// Holds the worker until it is dropped.
+/// Holds the worker until the gate is dropped.
 pub struct Gate {
     session: Session,
 }
 
 impl Gate {
-    /// Must precede the first parallel apply worker.
+    /// Installs the gate on a replica. Must be called before the first parallel apply worker starts.
     pub async fn install(replica: &Node) {
         crate::bad_input::only_here(replica, include_str!("gate.sql")).await;
     }

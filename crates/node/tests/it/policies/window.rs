@@ -28,12 +28,12 @@ const WAIT: &str = "
     create trigger window_wait before insert on windowed for each row execute function window_wait();
     alter table windowed enable replica trigger window_wait";
 
-/// A function that cannot decide.
+/// Redefines the merge function so that it cannot resolve any conflict.
 const BREAK: &str = "
     create or replace function window_merge(a jsonb, b jsonb) returns jsonb language plpgsql as
         $$ begin raise exception 'no merge today'; end $$";
 
-/// A delete wins.
+/// Redefines the merge function so that a delete wins.
 const MEND: &str = "
     create or replace function window_merge(a jsonb, b jsonb) returns jsonb language sql as
         $$ select case when a is not null and b is not null then a end $$";
@@ -43,7 +43,7 @@ async fn waits(node: &Node) {
     eventually("an applier waits", NOTICED, async || node.shows(blocked, &["1"]).await).await;
 }
 
-/// The apply workers of node 1 wait before each insert while this is held.
+/// A lock that makes the apply workers of node 1 wait before each insert.
 struct Hold {
     holder: Session,
 }
@@ -188,7 +188,7 @@ async fn what_is_decoded_late_meets_what_all_have_seen(cluster: &Cluster, hold: 
 /// The message of a node that prunes writes that still have to be resolved.
 const FORGOTTEN: &str = "pruning the conflict history although";
 
-/// Whether the function is one that cannot decide.
+/// A query for whether the merge function is the version that cannot resolve conflicts.
 const IS_BROKEN: &str =
     "select count(*) from pg_proc where proname = 'window_merge' and prosrc like '%no merge%'";
 
@@ -248,7 +248,7 @@ async fn what_is_forgotten_goes_by_the_time(cluster: &Cluster) {
     is_mended(cluster).await;
     cluster.all_show("select count(*) from windowed where id = 8", &["0"]).await;
 
-    // No lock keeps a node from pruning forever.
+    // A lock cannot prevent a node from pruning indefinitely.
     here.sql("insert into windowed values (9, 'old')").await;
     cluster.all_show("select v from windowed where id = 9", &["old"]).await;
     is_taken_where_none_was_left(cluster, &hold, 9).await;
@@ -312,7 +312,7 @@ async fn is_deleted_by_two(cluster: &Cluster, hold: &Hold, id: u32) -> bool {
     try_eventually(Duration::from_secs(2), applied).await.is_ok()
 }
 
-/// The same, with a later delete of another node retained in addition to the local delete.
+/// Also kills the agent before the recheck, but with another node's later delete retained in addition to the local one.
 async fn an_agent_is_killed_before_it_has_looked_at_a_delete(cluster: &Cluster, hold: &Hold) {
     let here = cluster.node(1);
     let mut id = 13;

@@ -58,7 +58,7 @@ fn blocks_by_query() -> Vec<Step> {
         q("begin; insert into children values (1, 77)"),
         q("commit").shows(&["Z I"]),
         q("select count(*) from children").shows(&["D 0"]),
-        // 2: in each part of a chain.
+        // 2 markers: one in each part of a chain.
         q("begin; insert into items values (5, 'five')"),
         q("commit and chain").shows(&["C COMMIT", "Z T"]),
         q("insert into items values (6, 'six')"),
@@ -68,7 +68,7 @@ fn blocks_by_query() -> Vec<Step> {
 
 fn blocks_by_batch() -> Vec<Step> {
     vec![
-        // By the extended protocol: 3.
+        // 3 markers by the extended protocol.
         batches(&["begin", "insert into items values (7, 'seven')", "commit"])
             .shows(&["C COMMIT", "Z I"]),
         batches(&["begin", "insert into items values (8, 'eight')"]),
@@ -81,7 +81,7 @@ fn blocks_by_batch() -> Vec<Step> {
 
 fn outside_of_blocks() -> Vec<Step> {
     vec![
-        // Writes outside a block: 4.
+        // 4 markers for writes outside a transaction block.
         batches(&["insert into items values (10, 'ten')"]).shows(&[
             "1",
             "2",
@@ -97,7 +97,7 @@ fn outside_of_blocks() -> Vec<Step> {
             "select 1",
         ]),
         batches(&["with a as (insert into items values (13, 'x') returning 1) select * from a"]),
-        // None.
+        // No markers.
         batches(&["insert into items values (13, 'x')"]),
         batches(&["insert into children values (2, 77)"]).shows(&["C INSERT 0 1", "Z I"]),
         batches(&["selec 1"]),
@@ -117,7 +117,7 @@ fn outside_of_blocks() -> Vec<Step> {
 
 fn names() -> Vec<Step> {
     vec![
-        // Prepared statements and portals with names: 1, and none where the portal has a name.
+        // Named statements and portals: 1 marker, and none for a named portal.
         x([parse("ins", "insert into items values ($1::int, $2)"), parse("end", "commit"), sync()]),
         x([bind("ins", &["20", "x"]), execute("", 0), sync()]),
         q("begin"),
@@ -128,7 +128,7 @@ fn names() -> Vec<Step> {
             execute("c", 0),
             sync(),
         ]),
-        // A cursor continues from its position, up to the COMMIT: 1.
+        // A cursor continues from its position, up to the COMMIT: 1 marker.
         q("begin"),
         x([parse("", "insert into items values (22, 'x')"), bind("", &[]), execute("", 0), sync()]),
         x([parse("", "select id from items order by id"), bind("", &[]), execute("", 2), sync()])
@@ -142,13 +142,13 @@ fn names() -> Vec<Step> {
             sync(),
         ])
         .shows(&["D 3", "s", "C COMMIT", "Z I"]),
-        // Commands that remove the router's statements do not interfere: 2.
+        // Commands that remove the router's statements do not interfere: 2 markers.
         q("begin; insert into items values (23, 'x')"),
         q("deallocate all"),
         q("commit").shows(&["C COMMIT"]),
         q("discard all"),
         batches(&["insert into items values (24, 'x')"]),
-        // Messages sent before an earlier response: 1, and none for a transaction that fails meanwhile.
+        // Messages sent before an earlier response: 1 marker, and none for a transaction that fails meanwhile.
         q("begin; insert into items values (25, 'x')"),
         x([close(b'S', "none"), sync(), raw(b'Q', b"commit\0")])
             .shows(&["3", "Z T", "C COMMIT", "Z I"]),

@@ -130,7 +130,7 @@ impl Burst {
                 self.add(execute("", 0), "Execute".to_owned());
             }
             8 => self.add(execute(portal, 0), format!("Execute {portal:?}")),
-            // After its Parse: in a failed transaction, a missing statement cannot be prepared on a connection.
+            // Describe follows Parse: in a failed transaction, a missing statement cannot be prepared on a connection.
             9 => {
                 self.add(parse(name, text), format!("Parse {name} {text}"));
                 self.add(describe(b'S', name), format!("Describe statement {name}"));

@@ -108,7 +108,7 @@ pub fn describe(kind: u8, name: &str) -> Part {
     part(|bytes| frontend::describe(kind, name, bytes).unwrap())
 }
 
-/// Execute of a portal; 0 rows are all.
+/// Execute of a portal; a `rows` limit of 0 returns all rows.
 pub fn execute(portal: &str, rows: i32) -> Part {
     part(|bytes| frontend::execute(portal, rows, bytes).unwrap())
 }
@@ -143,7 +143,7 @@ pub fn x(parts: impl IntoIterator<Item = Part>) -> Step {
     Step { bytes, ends: Ends::Ready(syncs.max(1)), expected: Vec::new() }
 }
 
-/// A prepared statement's name, its values, and what it shows: Bind, Execute, Sync.
+/// Executes a prepared statement with these parameter values: Bind, Execute, Sync.
 pub fn run(statement: &str, values: &[&str]) -> Step {
     x([bind(statement, values), execute("", 0), sync()])
 }
@@ -159,7 +159,7 @@ struct Others {
     second: Wire,
     /// The search path of a session here that sets none.
     path: String,
-    /// The second still waits for a connection.
+    /// Whether the second client is still waiting for a connection.
     waiting: bool,
 }
 
@@ -194,7 +194,7 @@ impl Others {
         }
     }
 
-    /// Both still have what they have set.
+    /// Checks that both clients still have their own settings.
     async fn leave(mut self) {
         let said = self.first.query(FIRST_SHOWS).await;
         assert_eq!(said[1], "D noise|Pacific/Auckland|error|54321ms|synapsedb", "{said:?}");
@@ -213,7 +213,7 @@ async fn begin(wire: &mut Wire) {
 /// Runs steps directly and through the endpoints that write, and compares. `name` is the name of the databases.
 ///
 /// # Panics
-/// When a response differs, with all differing responses.
+/// If a response differs. The message lists all differing responses.
 pub async fn same(name: &str, startup: &[(&str, &str)], steps: &[Step]) {
     for (cluster, way, short) in
         [(routed_by_three().await, Way::Write, "routed"), (routed().await, Way::Split, "split")]
@@ -244,7 +244,7 @@ pub async fn same_in(
     compare("replicated", direct, (&routed.1, &of_routed, routed.0), steps).await;
 }
 
-/// The role that the others take.
+/// Creates the role to which the other clients switch.
 async fn noise(agent: &Server) {
     agent
         .sql(

@@ -89,7 +89,7 @@ async fn settings_follow_their_transaction() {
             q("begin; set search_path = failed; select 1/0"),
             q("commit").shows(&["C ROLLBACK"]),
             q("show search_path").shows(&["D done"]),
-            // Not by SET.
+            // A setting that is changed by a function instead of SET.
             q("select set_config('search_path', 'by_function', false)"),
             q("show search_path").shows(&["D by_function"]),
             q("select set_config('search_path', 'locally', true)"),

@@ -17,7 +17,7 @@ async fn statements_prepared_by_the_protocol_are_kept() {
             q("begin"),
             run("s1", &["?", "1"]).shows(&["D one?"]),
             q("commit"),
-            // A name that is taken.
+            // The statement name is already in use.
             x([parse("s1", "select 2"), sync()]),
             run("s1", &["!", "1"]).shows(&["D one!"]),
             x([close(b'S', "s1"), parse("s1", "select 'again'"), sync()]).shows(&["3", "1"]),
@@ -61,7 +61,7 @@ async fn the_unnamed_statement_is_kept() {
     .await;
 }
 
-/// As drivers do that look up a type between the two.
+/// Some drivers look up a type with a named statement between preparing and executing the unnamed statement.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_unnamed_statement_is_kept_while_a_named_statement_is_used() {
     let mut steps = Vec::new();
@@ -356,7 +356,7 @@ async fn pipelines_stop_at_an_error_until_the_next_sync() {
             .shows(&["C BEGIN", "Z T", "C INSERT 0 1", "Z T", "C COMMIT", "Z I"]),
             q("select count(*) from items where id = 11").shows(&["D 1"]),
             x([sync(), sync(), sync()]).shows(&["Z I", "Z I", "Z I"]),
-            // Named in one pipeline with its first use, after an error before it in the same one.
+            // A statement is prepared and first used in one pipeline, after an error earlier in that pipeline.
             x([parse("x", "selec"), parse("y", "select 1"), sync(), bind("y", &[]), sync()]),
         ],
     )

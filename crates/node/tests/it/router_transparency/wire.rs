@@ -18,11 +18,11 @@ const FIELDS: &[u8] = b"SCMDHPpWstcdn";
 pub struct Wire {
     stream: TcpStream,
     buffer: BytesMut,
-    /// The process id that it was given.
+    /// The process ID that the client received at login.
     pub pid: i32,
     /// The secret key for its cancel requests.
     pub key: Bytes,
-    /// The transaction status of its last response: `I`, `T` or `E`; 0 when it was refused or has ended.
+    /// The transaction status of the last response: `I`, `T` or `E`; 0 if the login was refused or the session ended.
     pub status: u8,
 }
 

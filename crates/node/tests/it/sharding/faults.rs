@@ -37,7 +37,7 @@ pub(super) async fn check(cluster: &Cluster, outcomes: &Outcomes) {
     check_outcomes(&BTreeSet::from_iter(cluster.node(1).rows(warehouses::TAGS).await), outcomes);
 }
 
-/// The node so many places after the primary.
+/// The node that is `places` positions after the primary, wrapping around.
 async fn after_primary(cluster: &Cluster, places: u16) -> &Node {
     let mut primary = 0_u16;
     eventually("the primary responds", NOTICED, async || {

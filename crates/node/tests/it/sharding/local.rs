@@ -40,7 +40,7 @@ async fn shard_local_statements_avoid_coordination_and_never_read_stale_rows() {
     sharded.assert_agreement().await;
 }
 
-/// Reads a key until that needs no round.
+/// Reads a key repeatedly until the reads no longer need a round of position requests.
 async fn obtain_lease(sharded: &Sharded, session: &Session, key: i32) {
     eventually("reads need no round", NOTICED, async || {
         let before = sharded.total("shards_position_rounds").await;
@@ -204,7 +204,7 @@ async fn unapplied_commits(sharded: &Sharded) {
     }
 }
 
-/// A change that takes no vote outlasts the promise behind a lease, and prevents the next one.
+/// A change that commits without votes waits until the promise behind a read lease expires, and prevents a new promise.
 async fn changes_without_votes(sharded: &Sharded) {
     let (primary, b) = (sharded.cluster.node(sharded.nodes[0]), sharded.keys[1]);
     let (admin, direct) = (primary.agent_server().session().await, primary.session().await);

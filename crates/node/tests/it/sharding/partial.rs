@@ -50,7 +50,7 @@ async fn await_placement(cluster: &Cluster, nodes: usize, replicas: usize) {
     .await;
 }
 
-/// The owners must be replicas, so their shares can differ.
+/// Waits until the shards have `count` owners. Each owner must be a replica, so the owners' shares can differ.
 async fn await_owners(cluster: &Cluster, count: usize) {
     let (sql, count) = (
         "select count(distinct owner), bool_and(owner = any (replicas)) from synapsedb.shards",

@@ -35,7 +35,7 @@ async fn a_commit_takes_one_vote_and_one_raft_sync_per_node() {
     })
     .await;
 
-    // Whichever voter receives the request first, the other one replaces it.
+    // Whichever voter receives the request first, the other voter takes its place if it is blocked.
     for blocked in [2, 3] {
         counter.wait_for(cluster.node(blocked), commits).await;
         let lock = RowLock::take(cluster.node(blocked), counter.table).await;

@@ -144,7 +144,7 @@ async fn origin_wins_and_truncate_do_not_depend_on_the_copy_that_a_node_applied(
     transactions::warm_up(&cluster, &transactions::endpoint(&cluster, 1)).await;
     let [origin, substitute, other] = [1, 2, 3].map(|number| cluster.node(number));
     transactions::create(&cluster, include_str!("copies.sql")).await;
-    // Node 3 does not apply the substitute's stream, and node 1 publishes its own copy before it does.
+    // Node 3 does not apply the substitute's stream, and node 1 publishes its own copy before it applies that stream.
     let gate = Counter::create(&cluster, "copies_gate").await;
     let closed_gates =
         [RowLock::take(origin, gate.table).await, RowLock::take(other, gate.table).await];

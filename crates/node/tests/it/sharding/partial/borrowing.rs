@@ -18,7 +18,7 @@ const SETUP: &str = "create table entry (k int, id int, amount int, settled bool
     insert into cart select generate_series(1, 99);
     select synapsedb.distribute('entry', 'k')";
 
-/// A key that the primary owns, and one that it does not store.
+/// Two keys: one that the primary owns, and one that the primary does not store.
 #[derive(Clone, Copy)]
 struct Keys {
     near: i32,
@@ -183,7 +183,7 @@ async fn the_check_ignores_the_writes_of_its_own_transaction(sharded: &Sharded, 
     assert_eq!(attempt(&client, &statements).await.unwrap_err().0, "23505");
 }
 
-/// A rival inserts a far row during every attempt.
+/// During every attempt, a concurrent transaction inserts a row into a shard that the primary does not store.
 async fn a_statement_whose_rows_keep_changing_is_refused(sharded: &Sharded, keys: Keys) {
     let (client, rival, gate) =
         (sharded.session().await, sharded.session().await, sharded.session().await);
@@ -305,7 +305,7 @@ async fn a_write_that_skips_its_read_releases_the_commits(sharded: &Sharded, key
     assert_eq!(waits_for(sharded, run(&waiter, &sql), commit).await.unwrap(), ["99"]);
 }
 
-/// A rival changes the parent in every attempt, until it has to wait.
+/// A conflicting transaction updates the parent during every attempt, until that transaction has to wait.
 async fn an_update_of_a_borrowed_parent_commits_by_its_third_attempt(
     sharded: &Sharded,
     Keys { far, .. }: Keys,

@@ -195,7 +195,7 @@ async fn violations(sharded: &Sharded, session: &Session) {
     assert_eq!((hidden[2].as_deref(), hidden[7].as_deref()), (None, Some("booking_pkey")));
 }
 
-/// Only the upsert's own row can have met a concurrent insert.
+/// Only a duplicate of the upsert's own row can be attributed to a concurrent insert.
 async fn duplicates_in_transactions_with_upserts(sharded: &Sharded, session: &Session, k: &str) {
     let insert = |rest| format!("insert into member select k, {rest} from item where k + 0 = {k}");
     let upsert = format!("insert into member values ({k}, 7) on conflict (k, id) do nothing");
@@ -254,7 +254,7 @@ async fn immediate_constraints(sharded: &Sharded, reader: &Session) {
     }
 }
 
-/// Sessions insert their values after a later one. Only the value that the sequence has returned twice is rejected.
+/// Sessions insert sequence values out of order. Only the value that the sequence has returned twice is rejected.
 async fn overtaken_values(sharded: &Sharded, session: &Session) {
     let node = sharded.cluster.node(sharded.nodes[0]);
     let (slow, repeater, fast) = (node.session().await, node.session().await, node.session().await);
@@ -279,7 +279,7 @@ async fn overtaken_values(sharded: &Sharded, session: &Session) {
     retry(&repeater, &local).await;
 }
 
-/// A session meets its own values again, from a sequence that was set back or explicitly.
+/// A session inserts its own earlier values again, either explicitly or from a sequence that was set back.
 async fn repeated_values(sharded: &Sharded, session: &Session) {
     let direct = sharded.cluster.node(sharded.nodes[0]).session().await;
     let insert = |id: &str| {

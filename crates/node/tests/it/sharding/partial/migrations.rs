@@ -44,7 +44,7 @@ const REFUSALS: [(&str, &str); 13] = [
     ("truncate kind; alter table lone add foreign key (id) references kind", "after writes"),
     ("delete from kind; alter table lone add foreign key (id) references kind", "after writes"),
 ];
-/// The same for the fully stored child that `migrations.sql` creates.
+/// Like [`REFUSALS`], for the fully stored child table that `migrations.sql` creates.
 const CHILD_REFUSALS: [(&str, &str); 4] = [
     ("alter table note add foreign key (k) references item", "existing rows"),
     ("alter table note alter k type bigint", "existing rows"),
