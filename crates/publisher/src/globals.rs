@@ -14,9 +14,10 @@ use tokio_postgres::Row;
 
 /// The retry interval after a failure.
 const AGAIN: Duration = Duration::from_secs(2);
-/// Owners and indexes get a smaller share of the time than roles, because a migration creates thousands to scan.
+/// Multiplies the pause between scans of owners and indexes. They get a smaller share of the time than roles, because a
+/// migration creates thousands of objects to scan.
 const OBJECTS_SELDOMER: u32 = 4;
-/// Under constant writes, they are checked at every other turn at most.
+/// The minimum interval between scans of owners and indexes: at most every second poll under constant writes.
 const OBJECTS_INTERVAL_MIN: Duration = SCAN_INTERVAL_MIN.saturating_mul(2);
 /// The query that synchronizes this server with the cluster, and returns the remaining work.
 const SETTLE: &str =

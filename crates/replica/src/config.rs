@@ -8,7 +8,7 @@ use synapsedb_core::durability::{Class, OnLostQuorum};
 use synapsedb_core::ids::NodeId;
 use synapsedb_spool as spool;
 
-/// Delays the first background comparisons of an additional database. Test suites drop most of theirs sooner.
+/// Delays the first background comparisons of an additional database. Test suites drop most of their databases sooner.
 pub const ADDITIONAL_DATABASE_DELAY: Duration = Duration::from_secs(10);
 
 /// The limits of replication.
@@ -80,7 +80,7 @@ pub struct Config {
     pub lock_timeout_ms: u64,
     /// How long a client's transaction may delay replicated DDL or a `TRUNCATE` before it is canceled; 0 for no limit.
     pub ddl_delay_max_ms: u64,
-    /// The same for `pg_dump`.
+    /// Like [`Config::ddl_delay_max_ms`], for a transaction of `pg_dump`.
     pub ddl_dump_delay_max_ms: u64,
     /// The longest delay that flow control adds to a commit; 0 disables it.
     pub flow_control_delay_max_ms: u64,

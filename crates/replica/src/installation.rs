@@ -9,8 +9,9 @@ use synapsedb_pg::client::Client;
 
 use crate::catalog_writes::RECORD_VERSION;
 
-/// Clients keep running while an agent restarts. An installation can take exclusive locks: it fails and is retried
-/// before a client's `deadlock_timeout` expires. The replica role hides it from the capture of DDL.
+/// The session settings for an installation. Clients keep running while an agent restarts, and an installation can take
+/// exclusive locks, so it fails and is retried before a client's `deadlock_timeout` expires. The replica role hides the
+/// installation from DDL capture.
 const SETTINGS: &str = "set session_replication_role = replica; set client_min_messages = warning;
     set lock_timeout = '100ms'";
 

@@ -10,7 +10,7 @@ use crate::server_errors::is_local_condition;
 
 /// How long a transaction is retried before its failure counts as permanent.
 const RETRY_FOR: Duration = Duration::from_secs(10);
-/// How often it is attempted at least, because that time can also pass in one lock wait.
+/// The minimum number of attempts, because a single lock wait can last for all of [`RETRY_FOR`].
 const ATTEMPTS_MIN: u32 = 3;
 /// An error that has exceeded the limit is not retried if it recurs within this time. Otherwise each transaction of a
 /// backlog would add [`RETRY_FOR`] to the lag.

@@ -1,5 +1,5 @@
-//! Rewrites statements so that they also succeed on a server that has not seen an interrupted concurrent operation, or
-//! that alone has seen one.
+//! Rewrites statements so that they succeed whether or not a concurrent operation was interrupted on the server that
+//! runs them.
 
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterTableType, ParseResult};

@@ -62,7 +62,7 @@ pub fn with_escape_strings(sql: &str) -> String {
     escaped + &sql[copied..]
 }
 
-/// The readings of a text by earlier versions, for a text of unknown origin that the parser rejects.
+/// The ways in which earlier versions would read SQL of unknown origin that the parser rejects.
 pub(super) fn earlier_readings(sql: &str) -> impl Iterator<Item = String> {
     [16, 15].into_iter().filter_map(|major| match quoting_later_keywords(sql, major) {
         Cow::Borrowed(_) => None,

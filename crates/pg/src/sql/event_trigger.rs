@@ -9,8 +9,8 @@ use super::{Statement, first_node, parse};
 /// The position of a statement in its query string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatementPosition {
-    /// The n-th statement, from 1, with its tag for which event triggers fired. Rolled-back statements do not count,
-    /// and the count continues if the query string runs again.
+    /// The n-th statement, from 1, among those that have the reported tag and fired event triggers. Rolled-back
+    /// statements do not count, and the count continues if the query string runs again.
     Fired(usize),
     /// The n-th of all statements, from 1.
     Statement(usize),

@@ -14,7 +14,7 @@ use super::{make_plain, string, tag};
 /// The temporary table that [`Impact::probe`] alters.
 pub const PROBE_TABLE: &str = "synapsedb_plan";
 
-/// The beginnings of the tags of statements that take no lock which conflicts with reading or writing a table.
+/// The tag prefixes of statements that take no lock that conflicts with reading or writing a table.
 const HARMLESS_TAGS: [&str; 15] = [
     "CREATE",
     "GRANT",
@@ -32,7 +32,7 @@ const HARMLESS_TAGS: [&str; 15] = [
     "ALTER FUNCTION",
     "ALTER DEFAULT PRIVILEGES",
 ];
-/// The beginnings of the storage parameters that can be changed under SHARE UPDATE EXCLUSIVE.
+/// The name prefixes of the storage parameters that can be changed under SHARE UPDATE EXCLUSIVE.
 const ONLINE_PARAMETERS: [&str; 7] = [
     "fillfactor",
     "autovacuum_",
@@ -64,7 +64,7 @@ use LockMode::{AccessExclusive, Share, ShareRowExclusive, ShareUpdateExclusive};
 pub struct Lock {
     /// The quoted name of a relation.
     pub relation: String,
-    /// Which relations are locked, starting from that one.
+    /// Which relations are locked, relative to `relation`.
     pub target: Target,
     /// The mode.
     pub mode: LockMode,
@@ -92,8 +92,8 @@ pub struct Impact {
     pub scans: bool,
     /// Whether the statement rewrites a table; `None` if the text does not determine that.
     pub rewrites: Option<bool>,
-    /// The same column changes for an empty copy of the table named [`PROBE_TABLE`], on which the server shows whether
-    /// they cause a rewrite.
+    /// A statement that makes the same column changes to [`PROBE_TABLE`], an empty copy of the table. Running it shows
+    /// whether the changes cause a rewrite.
     pub probe: Option<String>,
     /// Whether the names of the locked relations no longer refer to them afterwards.
     pub invalidates_names: bool,

@@ -316,11 +316,11 @@ fn effects_of_verb(verb: Keyword) -> Flags {
 pub(super) enum Function {
     /// `set_config`.
     Sets,
-    /// The view by which settings can be changed.
+    /// The view `pg_settings`, through which settings can be changed.
     Settings,
     /// The `synapsedb` prefix of settings.
     Synapsedb,
-    /// A function, or something temporary.
+    /// A function or a temporary object, with the flags that its use sets.
     Flags(Flags),
 }
 

@@ -355,7 +355,7 @@ mod tests {
         Some(named.collect())
     }
 
-    /// The same from this lexer. PostgreSQL scans `N'…'` as a keyword and a string.
+    /// The names and strings that this lexer finds. PostgreSQL scans `N'…'` as a keyword and a string.
     fn ours(text: &str) -> Vec<(Kind, &str)> {
         let tokens = Lexer::new(text.as_bytes());
         let named = tokens.filter(|token| !matches!(token.kind, Kind::Number | Kind::Symbol(_)));

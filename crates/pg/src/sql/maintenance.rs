@@ -129,7 +129,8 @@ fn split(tokens: &Tokens<'_>) -> (&'static str, Vec<Command>) {
     (tag, commands.collect())
 }
 
-/// `None` if the relation, whose name starts at this position, is in the temporary schema.
+/// Builds the command for the relation whose name starts at position `relation`; `None` if the relation is in the
+/// temporary schema.
 fn command(
     tokens: &Tokens<'_>,
     sql: Vec<u8>,

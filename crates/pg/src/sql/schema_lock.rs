@@ -19,7 +19,7 @@ const STATEMENT_FOLLOWS: &[&str] = &[";", "begin", "then", "else", "loop"];
 /// How deeply strings inside a DO block are searched.
 const DEPTH_MAX: u32 = 3;
 
-/// A query string must be preceded by the DDL lock.
+/// Indicates that the DDL lock must be acquired before a query string runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EarlyLock {
     /// The value to which the string sets `lock_timeout` before its DDL.

@@ -12,7 +12,7 @@ use crate::quote;
 /// The meta-commands of psql that do not affect the database.
 const IGNORED_META_COMMANDS: [&str; 6] =
     ["\\restrict", "\\unrestrict", "\\echo", "\\timing", "\\set ON_ERROR_STOP", "\\set VERBOSITY"];
-/// The parser quotes the rest of the file after an unterminated string.
+/// The maximum length of an error message. After an unterminated string, the parser quotes the rest of the file.
 const ERROR_CHARS_MAX: usize = 200;
 
 /// A statement of a file.

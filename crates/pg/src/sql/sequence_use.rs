@@ -12,7 +12,7 @@ const DEPTH_MAX: u32 = 1;
 pub enum Use {
     /// A call of `currval` that is not stored in a definition, from its name through its opening parenthesis.
     Currval(Range<usize>),
-    /// The same for `lastval`.
+    /// A call of `lastval`, under the same conditions and with the same range as [`Self::Currval`].
     Lastval(Range<usize>),
 }
 

@@ -16,7 +16,7 @@ const CONDITIONS: &[&str] = &["where", "having", "case", "and", "or", "limit", "
 /// A longer query string is not examined by [`openings`].
 const OPENING_BYTES_MAX: usize = 8 * 1024;
 
-/// The part that a statement plays before a transaction's first query. Only [`Self::Other`] can read a parameter.
+/// The role of a statement before a transaction's first query. Only [`Self::Other`] can read a parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opening {
     /// BEGIN or START TRANSACTION.
@@ -31,7 +31,7 @@ pub enum Opening {
     Other,
 }
 
-/// The statements of a query string, each with its part.
+/// The statements of a query string, each with its [`Opening`] classification.
 pub fn openings(text: &[u8]) -> impl Iterator<Item = (&[u8], Opening)> {
     let is_long = text.len() > OPENING_BYTES_MAX;
     let statements = texts(if is_long { b"" } else { text }).map(|it| (it, opening(it)));

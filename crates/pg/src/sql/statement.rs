@@ -83,7 +83,7 @@ pub fn begin(text: &[u8]) -> Option<Access> {
     let mut access = Access::Default;
     while begins && !reader.is_over() {
         if reader.word("read") {
-            // The last one counts.
+            // The last access mode takes precedence.
             access = match reader.word("only") {
                 true => Access::ReadOnly,
                 false if reader.word("write") => Access::ReadWrite,

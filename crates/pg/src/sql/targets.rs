@@ -295,7 +295,7 @@ fn clause(tokens: &Tokens<'_>, query: Range<usize>, keyword: &str) -> Range<usiz
     start..positions.find(|at| is_keyword(tokens, *at, CLAUSES)).unwrap_or(query.end)
 }
 
-/// The items between the parenthesis at `open` and its partner.
+/// The items between the parenthesis at `open` and the matching closing parenthesis.
 fn list(tokens: &Tokens<'_>, open: usize) -> Vec<Range<usize>> {
     let (mut items, mut start) = (Vec::new(), open + 1);
     for at in tokens.top_level(open + 1).filter(|at| tokens.is(*at, &[",", ")"])) {

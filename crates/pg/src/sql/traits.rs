@@ -301,7 +301,7 @@ impl Scan {
             self.flags.remove(Flags::MAY_HOLD);
             self.flags |= Flags::END | Flags::WRITES;
         }
-        // A search path that begins with it makes plain tables temporary.
+        // A search path that begins with `pg_temp` makes plain tables temporary.
         let may_be_path = self.verb == Some(Keyword::Set) || self.call != Call::Outside;
         if may_be_path && contains(piece, b"pg_temp") {
             self.flags |= Flags::MAY_HOLD;

@@ -17,7 +17,7 @@ const LENGTH_STEP: u64 = 16;
 #[derive(Debug)]
 pub struct TraitsCache {
     known: Vec<(Vec<u8>, Flags)>,
-    /// A proxy examines one message several times.
+    /// The latest long query string and its flags, cached because a proxy examines one message several times.
     latest_long: (Vec<u8>, Flags),
 }
 
@@ -80,7 +80,8 @@ fn alike(mut one: &[u8], mut other: &[u8]) -> bool {
         let begin = same - one[..same].iter().rev().take_while(is_digit).count();
         let [in_one, in_other] =
             [one, other].map(|text| text[begin..].iter().take_while(is_digit).count());
-        // Nor at the start, which either follows a number or has no preceding byte to check.
+        // Digits at the start never count as plain: the start either follows a number or has no preceding byte to
+        // check.
         let is_plain = begin > 0 && may_precede(one[begin - 1]);
         if !is_plain || in_one == 0 || in_other == 0 {
             return false;

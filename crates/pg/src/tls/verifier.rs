@@ -13,7 +13,8 @@ use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
 use super::SslMode;
 use super::x509_v1::{Signatures, contents};
 
-/// In every mode, the server must prove that it has the key of its certificate.
+/// Verifies a server's certificate according to `mode`. In every mode, the server must prove that it has the
+/// certificate's key.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) mode: SslMode,

@@ -246,7 +246,7 @@ impl Body {
         Some(Content::Invalidations(relations.filter_map(|message| u32_at(message, 8)).collect()))
     }
 
-    /// Only the records of logically logged tables contain tuples.
+    /// Parses a heap record. Only the records of logically logged tables contain tuples.
     fn heap(mut self, operation: u8) -> Option<Content> {
         const XLOG_HEAP_INSERT: u8 = 0x00;
         const XLOG_HEAP_DELETE: u8 = 0x10;

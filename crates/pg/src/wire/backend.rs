@@ -72,7 +72,7 @@ pub struct ServerError {
     pub data_type: Option<String>,
     /// The associated constraint.
     pub constraint: Option<String>,
-    /// The function in the server's source code that reported it.
+    /// The function in the server's source code that reported the error or notice.
     pub routine: Option<String>,
 }
 

@@ -140,7 +140,7 @@ impl Server {
         }
     }
 
-    /// The same by the unix socket.
+    /// The superuser's connection settings for the Unix-domain socket.
     pub fn unix_config(&self, database: &str) -> Config {
         Config { host: Host::Unix(self.dir.path().into()), ..self.config(database) }
     }

@@ -31,12 +31,12 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval shortly after a cancellation. `VACUUM FULL` commits once per catalog.
 const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The cancellations that no router has had confirmed, in any database.
+/// The canceled waits, in any database, for which no router has obtained a confirmation yet.
 static CANCELED: Mutex<Vec<CanceledWait>> = Mutex::new(Vec::new());
 
 struct CanceledWait {
     pid: u32,
-    /// Unknown for `COMMIT PREPARED`.
+    /// The transaction ID; unknown for `COMMIT PREPARED`.
     xid: Option<u32>,
     at: Instant,
     /// Whether the members may receive only part of the transaction.
@@ -82,7 +82,7 @@ pub(crate) async fn make_visible(client: &Client, xid: u32, is_prepared: bool) -
     Ok(())
 }
 
-/// Keeps the routers from acknowledging a transaction whose wait was canceled. Must precede its publication.
+/// Keeps the routers from acknowledging a transaction whose wait was canceled. Call this before publishing it.
 pub(crate) fn withhold_confirmation(xid: u32) {
     for wait in CANCELED.lock().iter_mut() {
         wait.is_partial |= wait.xid.is_none_or(|canceled| canceled == xid);
@@ -130,7 +130,7 @@ async fn confirm_earlier_commits(durability: &Durability, pid: u32) -> bool {
         // The login waits while the interrupted command locks further catalogs.
         let client =
             connect(&Config { connect_timeout_ms: TIMEOUT.as_millis() as u64, ..own }).await?;
-        // The server does not show the class of the interrupted commit, so this one uses the strongest.
+        // The server does not show the class of the interrupted commit, so this commit uses the strongest class.
         client.batch_execute("set synchronous_commit = remote_apply").await?;
         durability.expect_any_class();
         let write = "select pg_catalog.pg_logical_emit_message(true, 'synapsedb.flush', '')::text";

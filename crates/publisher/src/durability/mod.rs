@@ -44,9 +44,9 @@ const DURABLE_WAIT_MAX_MS: u64 = 100;
 /// A peer's positions in this node's stream, as commit LSNs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ack {
-    /// Durable on its disk.
+    /// The last commit that is durable on the peer's disk.
     pub(crate) durable: Lsn,
-    /// Visible to its readers.
+    /// The last commit that is visible to the peer's readers.
     pub(crate) visible: Lsn,
 }
 
@@ -57,7 +57,7 @@ struct Peer {
     incarnation: Incarnation,
     connected: bool,
     ack: Ack,
-    /// When it acknowledged its durable position.
+    /// When the peer acknowledged its durable position.
     acknowledged: Instant,
 }
 
@@ -219,8 +219,8 @@ impl Durability {
         (counted.iter().map(|peer| peer.ack).collect(), connected)
     }
 
-    /// Whether commits wait for a quorum that other peers have been completing before this one. It may then receive
-    /// transactions in batches; should another peer stall, this one overtakes it and joins the quorum.
+    /// Whether commits wait for a quorum that other peers have been completing before `node`. `node` may then receive
+    /// transactions in batches; if another peer stalls, `node` overtakes that peer and joins the quorum.
     pub(crate) fn is_outside_quorum(&self, node: NodeId) -> bool {
         if self.hurry() != Class::Quorum {
             return false;
@@ -381,7 +381,7 @@ impl Drop for AckStream<'_> {
     }
 }
 
-/// The class as it is configured.
+/// The name of a class in the configuration.
 pub(crate) fn name(class: Class) -> &'static str {
     match class {
         Class::Local => "local",

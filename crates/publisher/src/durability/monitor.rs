@@ -101,7 +101,7 @@ impl<'a> Monitor<'a> {
                 if !monitor.look().await? {
                     looked_at_settings = None;
                 }
-                // A changed setting must be noticed even if nothing else follows it.
+                // A changed setting must be detected even if no further write follows the change.
                 writes.repeat_if(
                     looked_at_settings.is_none_or(|at| !durability.node.writes.was_before(at)),
                 );
@@ -163,8 +163,9 @@ impl<'a> Monitor<'a> {
         self.durability.view.lock().durable_waiting_ms.is_some_and(|ms| ms > UNWAITED_AFTER_MS)
     }
 
-    /// A commit that waits to be applied elsewhere keeps its locks. If they block a peer's transaction whose commit
-    /// waits for this node, one of the two must stop waiting.
+    /// Releases the commits of class `applied` that have blocked an apply worker for too long. A waiting commit keeps
+    /// its locks. If they block a peer's transaction whose commit waits for this node, one of the two must stop
+    /// waiting.
     fn release_applied(&mut self, blocking: bool) {
         let view = *self.durability.view.lock();
         if !blocking || view.apply >= view.flush {
@@ -186,8 +187,8 @@ impl<'a> Monitor<'a> {
         );
     }
 
-    /// While too few members respond, the server would retain all WAL since the last acknowledged commit. WAL that no
-    /// session waits for can be released, because it is in the spool.
+    /// Finds the WAL that no session waits for, which can be released because it is in the spool. Otherwise, while too
+    /// few members respond, the server would retain all WAL since the last acknowledged commit.
     async fn find_unwaited(&mut self, waiting: i64, running: BTreeSet<String>) -> Result<()> {
         if !self.is_held() || waiting > 0 {
             self.candidate = None;
@@ -246,7 +247,7 @@ impl<'a> Monitor<'a> {
     }
 }
 
-/// The row is rewritten only when these values change.
+/// The status values that trigger a rewrite of the status row when they change.
 fn shown(status: &DurabilityBody) -> String {
     let DurabilityBody { class, state, members_needed, waiting_sessions, members, .. } = status;
     format!("{class} {state} {members_needed} {waiting_sessions} {members:?}")

@@ -19,7 +19,7 @@ const SPAN: Duration = Duration::from_millis(20);
 /// The rate in transactions per second from which reads are batched.
 const RATE_MIN: u64 = 500;
 
-/// The same under CPU contention.
+/// The rate from which reads are batched under CPU contention.
 const SCARCE_RATE_MIN: u64 = 100;
 
 /// The target number of transactions in a batch, which fill about a quarter of the socket buffer.
@@ -66,7 +66,7 @@ pub(super) struct ReadBatcher {
     /// The moving average of the wake-up latency.
     lateness: Duration,
     looked: Instant,
-    /// The runtime's timers have a resolution of only one or two milliseconds.
+    /// A dedicated timer, because the runtime's timers have a resolution of only one or two milliseconds.
     timer: AsyncFd<OwnedFd>,
     /// The number of messages of the open transaction or streamed block.
     messages: u64,
@@ -168,7 +168,7 @@ impl ReadBatcher {
     }
 }
 
-/// Per second.
+/// The rate per second.
 fn rate(count: u64, elapsed: Duration) -> u64 {
     let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX).max(1);
     count.saturating_mul(1_000_000) / us

@@ -20,7 +20,8 @@ impl Publisher<'_> {
         gid.map_or(Ok(()), |gid| self.spool_gid(&gid))
     }
 
-    /// The same for a global transaction that was committed before the agent or the stream restarted.
+    /// Like [`Self::begin_known_copy`], for a global transaction that was committed before the agent or the stream
+    /// restarted.
     pub(super) async fn begin_recorded_copy(&mut self) -> Result<()> {
         self.is_copy = true;
         if !matches!(self.open, OpenTransaction::Local { .. }) {

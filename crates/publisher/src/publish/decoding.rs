@@ -122,7 +122,7 @@ impl DecodingMode {
         Self::AtCommit { through, until: Instant::now() + STREAMING_PAUSE }
     }
 
-    /// The form in which the server may get past this error, if there is one.
+    /// The decoding mode in which the server may get past this error, if there is one.
     pub(super) fn after(self, error: &anyhow::Error, config: &Config) -> Option<Self> {
         if let Some(UnknownOrigin { commit_lsn }) = error.downcast_ref() {
             tracing::info!("{error}; decoding it again without streaming");
@@ -142,7 +142,7 @@ impl DecodingMode {
         Some(Self::Binary)
     }
 
-    /// Whether the usual form can resume between two transactions.
+    /// Whether the default decoding mode can resume between two transactions.
     fn is_over(self, read: Lsn, met_long_row: bool) -> bool {
         match self {
             Self::Streaming => false,

@@ -72,7 +72,7 @@ impl EndpointMarks {
     /// The transaction contains a marker. Of several markers, the weakest counts.
     pub(super) fn mark(&mut self, lsn: Lsn, content: &[u8]) {
         if content == b"prepared" {
-            // The session that commits it has a class of its own.
+            // The session that commits the prepared transaction has its own durability class.
             (self.prepared_at, self.is_applied_class) = (Some(lsn), true);
         }
         let promise =

@@ -96,7 +96,7 @@ impl EndpointRanges {
         self.stored.synced_writes.load(Ordering::Acquire) == self.writes
     }
 
-    /// Makes the current ranges durable, unless they are.
+    /// Makes the current ranges durable, unless they already are.
     pub(super) fn sync(&self) -> impl Future<Output = Result<(), SpoolError>> + Send + use<> {
         let (stored, writes) = ((!self.is_synced()).then(|| self.stored.clone()), self.writes);
         async move {

@@ -70,7 +70,7 @@ impl<'a> Feedback<'a> {
         self.spooled = end_lsn;
     }
 
-    /// Whether the last commit waits alone. Concurrent commits are served better by syncs in the background.
+    /// Whether the last commit is the only one waiting. Background syncs are better for concurrent commits.
     pub(super) fn is_only_waiter(&self) -> bool {
         self.is_only_waiter
     }

@@ -124,7 +124,7 @@ struct Restart {
     undecodable: Option<Lsn>,
 }
 
-/// Publishes as [`run`], until this form of the stream is no longer needed.
+/// Publishes like [`run`], until this decoding mode is no longer needed.
 async fn read(
     recent: &RecentWrites,
     durability: &Durability,
@@ -417,12 +417,12 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    /// Whether the stream can return to its usual form.
+    /// Whether the stream must reconnect to return to the default decoding mode.
     fn must_reconnect(&self) -> bool {
         matches!(self.open, OpenTransaction::Idle) && self.decoder.is_over(self.position.lsn())
     }
 
-    /// All available messages are read, so that one write makes them visible.
+    /// Handles a batch of events. All available messages are read, so that one write makes them visible.
     async fn events(&mut self, first: Event) -> Result<()> {
         let before = self.transactions;
         self.event(first).await?;
@@ -481,6 +481,7 @@ impl<'a> Publisher<'a> {
         }
     }
 
+    /// Handles one message.
     /// Rarely awaited futures are boxed; otherwise their state would be created and moved for every message.
     async fn message(&mut self, body: &Bytes) -> Result<()> {
         self.batcher.count_message();
@@ -501,7 +502,7 @@ impl<'a> Publisher<'a> {
             Some(b'R') => self.relation(body),
             Some(b'B') => {
                 if self.relations.is_stale(self.recent) {
-                    // Only rows need it: a migration has thousands of transactions without any.
+                    // Only rows need the invalidation, and a migration has thousands of transactions without rows.
                     self.relations.schedule_invalidation();
                 }
                 self.frame(body)?;
@@ -584,7 +585,7 @@ impl<'a> Publisher<'a> {
     /// Spools a commit, and notifies the tasks that wait for it.
     fn end_transaction(&mut self, commit_lsn: Lsn, end_lsn: Lsn) -> Result<()> {
         if self.is_copy {
-            // Raft has decided it, so it is never an orphan.
+            // Raft has decided the outcome of a global transaction, so it is never an orphan.
             self.endpoint.clear();
         }
         let is_local = matches!(self.open, OpenTransaction::Local { .. });

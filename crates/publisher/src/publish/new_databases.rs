@@ -31,7 +31,7 @@ pub(super) struct DatabaseDetector<'a> {
 }
 
 impl<'a> DatabaseDetector<'a> {
-    /// Only the publisher of the main database has a detector. Its slot is at `slot_lsn`.
+    /// Creates the detector for a publisher whose slot is at `slot_lsn`; `None` except in the main database.
     pub(super) async fn new(node: &'a ThisNode, slot_lsn: Lsn) -> Result<Option<Self>> {
         if !node.database().is_main() {
             return Ok(None);

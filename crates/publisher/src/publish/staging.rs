@@ -85,7 +85,7 @@ pub(super) struct StagedMessages {
     staging: Staging,
     /// The offset of the next message.
     offset: u64,
-    /// The bytes from there on that were read ahead.
+    /// The bytes from `offset` on that were read ahead.
     block: Bytes,
 }
 

@@ -31,7 +31,8 @@ use crate::durability::Ack;
 const HURRY: Duration = Duration::from_secs(10);
 /// A node without a direct heartbeat for this long is used only if no other node has the missing transactions.
 const HEARD_WITHIN_MS: u64 = 1500;
-/// The same for a node that has not received this node's heartbeats, because its stream stalls without responses.
+/// A node that has not received this node's heartbeats for this long is also avoided as a source, because its stream
+/// stalls without responses.
 const HEARS_WITHIN_MS: u64 = 500;
 
 /// The space that the buffer has for a read.
@@ -110,7 +111,7 @@ async fn life(
     }
 }
 
-/// An empty spool begins after what this server has applied already.
+/// Opens an origin's spool. An empty spool begins after the transactions that this server has already applied.
 async fn open(recent: &RecentWrites, origin: NodeId, incarnation: Incarnation) -> Result<Writer> {
     let mut writer = recent.spools.open(origin, incarnation)?;
     if writer.tail().commit_lsn == Lsn::ZERO {
@@ -297,7 +298,7 @@ impl AckState {
         recent.node.metrics.spool_syncs.inc();
     }
 
-    /// `was_dirty` means that earlier frames still need a sync.
+    /// Updates the urgency from a received buffer. `was_dirty` means that earlier frames still need a sync.
     fn received(&mut self, buffer: &BufferSummary, was_dirty: bool) {
         if let Some(class) = buffer.hurry {
             (self.wanted, self.is_deferred) = (Some((class, Instant::now())), false);

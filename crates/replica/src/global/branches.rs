@@ -123,7 +123,7 @@ pub struct Branches {
     last_use_ms: AtomicU64,
     /// How many transactions of other nodes this node has started to commit as a substitute publisher.
     substitutions: AtomicU64,
-    /// A vote waits for their end.
+    /// The granted read leases. A vote waits until they have ended.
     pub read_leases: ReadLeases,
 }
 
@@ -235,7 +235,8 @@ impl Branches {
         });
     }
 
-    /// Reports that the vote or the apply worker of a transaction waits for a lock of `rival`.
+    /// Reports that the vote or the apply worker of a transaction waits for a lock that the conflicting transaction
+    /// `rival` holds.
     pub fn blocked_by(&self, gid: &Gid, rival: &Gid) {
         self.with_entry(gid, |entry| self.step(gid, entry, Event::BlockedBy(rival)));
     }

@@ -17,7 +17,7 @@ pub struct ReadLeases {
 }
 
 impl Default for ReadLeases {
-    /// The previous agent may have granted some.
+    /// Assumes an active lease, because the previous agent may have granted one.
     fn default() -> Self {
         Self { end: watch::Sender::new(Instant::now() + READ_LEASE), awaited: Notify::new() }
     }

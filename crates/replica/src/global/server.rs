@@ -54,8 +54,8 @@ pub async fn uncommitted(node: &ThisNode, gids: &[Gid]) -> Result<Vec<Gid>> {
     rows.iter().map(|row| Ok(row.get::<_, &str>(0).parse()?)).collect()
 }
 
-/// Of the prepared transactions that `sql` lists by xid, GID and whether the agent owns them, those that are not
-/// global transactions.
+/// The prepared transactions that are not global transactions. `sql` lists each candidate's xid and GID, and whether
+/// the agent owns it.
 ///
 /// # Errors
 /// The server reports an error.

@@ -35,7 +35,7 @@ pub enum Disposition {
     Apply,
     /// The change is ignored, because this node does not store the shard.
     Skip,
-    /// Only the WAL archive needs it.
+    /// Only the WAL archive needs the change.
     Archive,
     /// The shard is moving, so the old row may be missing. The new row is kept unless the shard is leaving.
     Replace {

@@ -86,7 +86,7 @@ pub async fn load(client: &Client, schema: &str, table: &str) -> Result<Vec<Fore
 #[derive(Debug)]
 pub struct OrphanCandidates {
     pub(crate) key: Arc<ForeignKey>,
-    /// The values by which they refer to it; `None` for all children.
+    /// The values by which the children refer to the parent; `None` for all children.
     pub(crate) values: Option<Vec<String>>,
     /// The transaction that deleted the parent, if known.
     pub(crate) gone: Option<RowVersion>,

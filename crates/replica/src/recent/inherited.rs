@@ -41,7 +41,7 @@ impl InheritedRows {
         sql
     }
 
-    /// Whether rows without an origin may be of `node`, as seen at node `here`.
+    /// Whether rows without an origin may have been inherited from `node`.
     pub fn may_be(&self, node: NodeId) -> bool {
         self.0.iter().any(|(_, inherited)| *inherited == node)
     }

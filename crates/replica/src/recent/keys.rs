@@ -37,9 +37,9 @@ pub struct UniqueIndex {
     pub nulls_equal: bool,
     /// The index's columns.
     pub columns: Vec<String>,
-    /// How it compares each column; empty while it is being built.
+    /// How the index compares each column; empty while the index is being built.
     pub(crate) equalities: Vec<Option<Equality>>,
-    /// `WITHOUT OVERLAPS`: it also rejects rows whose values are not equal.
+    /// `WITHOUT OVERLAPS`: the index also rejects rows whose values are not equal.
     pub is_exclusion: bool,
 }
 
@@ -58,7 +58,7 @@ impl UniqueIndex {
         Ok(Self { name, is_primary, is_immediate, nulls_equal, columns, equalities, is_exclusion })
     }
 
-    /// How it compares a column.
+    /// How the index compares a column.
     pub fn equality(&self, column: &str) -> Option<&Equality> {
         self.equalities.get(self.columns.iter().position(|name| name == column)?)?.as_ref()
     }

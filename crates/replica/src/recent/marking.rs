@@ -1,4 +1,4 @@
-//! The facts about the database that decide which endpoint transactions the routers mark, or warn of.
+//! The database properties that determine which endpoint transactions the routers mark or warn about.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

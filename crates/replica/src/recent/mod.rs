@@ -450,7 +450,7 @@ impl RecoveredChange<'_> {
     }
 }
 
-/// Identifies a row and the set of writes that are resolved together. It changes only when that set does.
+/// Identifies a row and the set of writes that are resolved together. The result changes only when that set does.
 pub fn together<'w>(row: Digest, writes: impl Iterator<Item = &'w KnownWrite>) -> String {
     let writes: Vec<_> = writes.map(KnownWrite::as_write).collect();
     let mut text = format!("{:032x}", row.0);
@@ -471,7 +471,8 @@ pub fn old_values<'a, 'b>(old: &'b OldTuple<'a>) -> &'b [Value<'a>] {
 /// of a millisecond, during which publishing and applying wait.
 const FORGOTTEN_AT_ONCE: usize = 2048;
 
-/// After a mere yield, this task would take the lock again before a waiting apply worker has woken.
+/// The pause between pruning batches. After a plain yield, this task would take the lock again before a waiting apply
+/// worker has woken.
 const FORGETTING_PAUSE: Duration = Duration::from_millis(1);
 
 /// The vector that all undecoded local transactions have seen, given that the local WAL ends at `wal_lsn`. They may

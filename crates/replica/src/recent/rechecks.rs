@@ -67,7 +67,7 @@ pub struct Rechecks {
     pub asked: Notify,
     /// Whether all rechecks are done, including those found at startup. Until then, the history is not pruned.
     are_done: AtomicBool,
-    /// The spools have been read.
+    /// Whether the spools have been read at startup.
     are_told: AtomicBool,
     /// Since when the oldest deferred recheck has been waiting.
     waits_since: Mutex<Option<Instant>>,

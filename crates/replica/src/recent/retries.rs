@@ -49,7 +49,7 @@ pub struct Retries {
     /// By the origin whose apply worker must run them; `None` if any worker can.
     waiting: Mutex<BTreeMap<Option<NodeId>, VecDeque<Retry>>>,
     asked: Notify,
-    /// Whether their conflict history was pruned because it exceeded its limit.
+    /// Whether the conflict history of the quarantined changes was pruned because it exceeded its limit.
     too_much: AtomicBool,
 }
 

@@ -33,8 +33,8 @@ pub struct OwnCommits {
     recent: Mutex<VecDeque<(Lsn, u32)>>,
     /// The ID, time and end of the last local commits, including those that published nothing.
     decoded: Mutex<VecDeque<(u32, Timestamp, Lsn)>>,
-    /// Locked for one query at a time, never for a wait: the publisher uses it too, and a synchronous commit becomes
-    /// visible only when the publisher has confirmed it.
+    /// The session for visibility checks. It is locked for one query at a time, never during a wait: the publisher uses
+    /// it too, and a synchronous commit becomes visible only when the publisher has confirmed the commit.
     session: tokio::sync::Mutex<Option<Arc<Client>>>,
 }
 
@@ -55,7 +55,8 @@ impl OwnCommits {
         decoded.push_front((xid, time, end));
     }
 
-    /// Records the commit of a probe row. No reader needs it, so [`Self::end_of`] finds it before it is decoded.
+    /// Records the commit of a probe row.
+    /// No reader needs the row, so [`Self::end_of`] finds the commit before it is decoded.
     pub fn note_probe(&self, xid: u32, time: Timestamp) {
         self.decoded(xid, time, Lsn::ZERO);
     }
@@ -65,7 +66,7 @@ impl OwnCommits {
         self.decoded.lock().iter().find(|it| (it.0, it.1) == (xid, time)).map(|it| it.2)
     }
 
-    /// Removes the leading commits that a snapshot shows.
+    /// Removes the leading commits that are visible in a snapshot.
     pub fn note_snapshot(&self, is_visible: impl Fn(u32) -> bool) {
         let mut recent = self.recent.lock();
         while recent.front().is_some_and(|(_, xid)| is_visible(*xid)) {

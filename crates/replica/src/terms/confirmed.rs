@@ -30,7 +30,7 @@ impl ConfirmedPosition {
         permitted == epoch && tick::lease_clock_ms() < until_ms
     }
 
-    /// A majority had the stream of the term's primary up to `lsn` before this call.
+    /// Records that a majority had the stream of the term's primary up to `lsn` before this call.
     pub(super) fn majority_has(&self, term: &Term, lsn: Lsn) {
         if self.permits(term.epoch) {
             self.advance(term.id, lsn);

@@ -34,7 +34,8 @@ pub struct Orphan {
 pub struct Scan {
     /// The ended terms of the node, and their ends.
     ends: BTreeMap<Epoch, Lsn>,
-    /// Terms that cannot get further orphans and whose orphans are reverted, and the position at which that was so.
+    /// The terms that can have no further orphans and whose orphans are reverted, each with the position at which it
+    /// finished.
     finished: BTreeMap<Epoch, Lsn>,
     closed: BTreeSet<Epoch>,
     orphans: BTreeMap<Lsn, Orphan>,
@@ -42,7 +43,7 @@ pub struct Scan {
     reverted: Lsn,
     /// The positions of all such markers that may follow one of `orphans`.
     reverts: BTreeSet<Lsn>,
-    /// The rows of the orphans after that position, by the OID of their table.
+    /// The rows of the orphans after `reverted`, by the OID of their table.
     rows: HashMap<u32, RowSet>,
     /// The last transaction that was examined.
     position: Lsn,
@@ -173,7 +174,7 @@ impl Scan {
             self.ends.get(term).is_some_and(|end| lsn > *end) && !self.closed.contains(term)
         };
         let orphan = match summary.marker {
-            // Raft has decided that it commits on every node.
+            // Raft has decided that a global transaction commits on every node.
             _ if summary.is_global => None,
             Some(Marker::Stamp(term, acknowledgment)) if is_beyond(&term) => {
                 Some(Orphan { acknowledgment, ..acknowledged(term, lsn) })

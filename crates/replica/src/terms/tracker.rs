@@ -21,7 +21,7 @@ use super::marker::Marker;
 use super::scan::Scan;
 use crate::this_node::ThisNode;
 
-/// How often a waiting apply worker checks what does not notify it.
+/// How often a waiting apply worker polls the conditions that send no notification.
 const RECHECK: Duration = Duration::from_millis(50);
 
 type SharedScan = Arc<tokio::sync::Mutex<Scan>>;
@@ -59,7 +59,7 @@ pub struct TermTracker {
     scans: Mutex<BTreeMap<(NodeId, Incarnation), SharedScan>>,
     /// Pauses the apply workers during a revert.
     pub limit: ApplyLimit,
-    /// Pauses them for a cross-shard read. It counts only transactions whose dependencies are applied.
+    /// Pauses the apply workers for a cross-shard read. Only transactions whose dependencies are applied count.
     pub snapshot_limit: ApplyLimit,
     /// Whether this node's own data contains orphans.
     pub own: watch::Sender<OwnState>,
@@ -107,13 +107,13 @@ impl TermTracker {
         self.node.taken_over.load(Ordering::Acquire) == epoch.0
     }
 
-    /// A majority has acknowledged this node's own stream up to `lsn`.
+    /// Records that a majority has acknowledged this node's own stream up to `lsn`.
     pub fn own_stream_replicated(&self, lsn: Lsn) {
         self.replicated.fetch_max(lsn.0, Ordering::AcqRel);
         self.confirm();
     }
 
-    /// Another member has confirmed a position.
+    /// Records a position that another member has confirmed.
     pub fn confirmed_by_peer(&self, term: Epoch, lsn: Lsn) {
         self.confirmed.advance(term, lsn);
     }
@@ -128,7 +128,7 @@ impl TermTracker {
         state.active(member).is_some() && state.active_nodes().count() <= 3
     }
 
-    /// Confirms what a majority is known to have of the open term.
+    /// Confirms the position that a majority is known to have received in each open term.
     fn confirm(&self) {
         let (state, here) = (self.node.raft.state(), self.node.identity.node);
         for term in state.terms.open() {

@@ -76,7 +76,7 @@ pub struct LaneActivity {
     pub sent: VecDeque<(Lsn, Timestamp)>,
     /// The commit time of the transaction applied last.
     pub(crate) applied_time: Option<Timestamp>,
-    /// The time from its commit to its apply, measured across the clocks of both nodes.
+    /// The time from commit to apply of the last applied transaction, measured across the clocks of both nodes.
     pub delay_ms: Option<u64>,
     /// The strongest class for which commits at the origin may be waiting.
     awaited: Class,
@@ -93,7 +93,7 @@ pub struct NodeActivity {
     pub(crate) installed: bool,
     /// Whether the publisher is reading the local WAL.
     pub publishing: bool,
-    /// The position up to which it has read.
+    /// The position up to which the publisher has read.
     pub read: Lsn,
     /// The position up to which the local spool is durable.
     pub confirmed: Lsn,
@@ -348,12 +348,13 @@ impl ActivityTracker {
         self.lock().lanes.entry(origin).or_default().sent.push_back((lsn, time));
     }
 
-    /// Transactions in flight in an earlier session were applied or will be sent again.
+    /// Records the start of an apply worker. The transactions that an earlier session had in flight were applied or
+    /// will be sent again.
     pub fn lane_starts(&self, origin: NodeId) {
         self.lock().lanes.entry(origin).or_default().sent.clear();
     }
 
-    /// Commits at the origin have lately waited for this class.
+    /// Records the class for which commits at the origin have recently waited.
     pub fn set_awaited(&self, origin: NodeId, class: Class) {
         self.lock().lanes.entry(origin).or_default().awaited = class;
     }

@@ -8,9 +8,9 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
 use tokio::sync::{Notify, watch};
 
-/// A statement that was last seen waiting longer ago than this starts a new wait.
+/// A statement's wait counts as a new wait if the statement was not seen waiting for this long.
 const WAIT_ENDS_AFTER: Duration = Duration::from_secs(30);
-/// A drain repeats its request more often than this while it waits.
+/// A drain's wait counts as ended after this time without a request. A waiting drain repeats its request sooner.
 const DRAIN_ENDS_AFTER: Duration = Duration::from_secs(2);
 
 /// A row of `synapsedb.pending_ddl`.
@@ -67,13 +67,13 @@ pub struct BackgroundDdl {
     pub ended: watch::Sender<()>,
     /// The statements that have not completed, in order.
     pub pending: Mutex<Vec<PendingStatement>>,
-    /// The wait of a drain, a request for the DDL lock or another database's DDL for the apply workers.
+    /// A wait for the apply workers: by a drain, by a request for the DDL lock, or by DDL in another database.
     pub apply_wait: DrainWait,
     /// The wait of a drain for a pending statement on one of its tables.
     pub build_wait: DrainWait,
     /// The wait of a client until this node has applied the commits of the shard owners.
     pub shard_wait: DrainWait,
-    /// Kept here because an apply worker is restarted when its transaction times out.
+    /// The apply workers' lock waits, kept here because a worker is restarted when its transaction times out.
     lock_waits: Mutex<BTreeMap<NodeId, LockWait>>,
 }
 

@@ -41,7 +41,7 @@ pub fn sql_time(time: Timestamp) -> String {
 pub struct OwnClock {
     latest: AtomicI64,
     told: AtomicBool,
-    /// Milliseconds by which it is behind.
+    /// How far the clock is behind the latest local commit, in milliseconds.
     behind_ms: Gauge,
 }
 

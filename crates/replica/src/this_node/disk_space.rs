@@ -54,7 +54,7 @@ fn room(folder: &Path) -> Option<(u64, u64)> {
     Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// A disk that `was` low needs 50% more space to recover.
+/// Whether a disk is low on space. A disk that `was` low needs 50% more free space to recover.
 fn is_short(folder: &Path, was: bool) -> bool {
     room(folder).is_some_and(|(free, all)| {
         let least = (all / PART).min(LEFT_MIN);

@@ -1,4 +1,4 @@
-//! Tracks what this node lacks of endpoint and global transactions, and reports that to the cluster.
+//! Tracks the parts of endpoint and global transactions that this node lacks, and reports these gaps to the cluster.
 //!
 //! `synapsedb.gap` is authoritative. The cluster state has a summary, by which routers and failover avoid the node. A
 //! gap is reported before it commits, so no reader sees part of a transaction.
@@ -91,7 +91,7 @@ impl GapTracker {
         !known.pending.is_empty() || known.stored.iter().flatten().any(is_match)
     }
 
-    /// Whether a transaction was announced with a gap, if it was announced.
+    /// Whether an announced transaction has a gap; `None` if the transaction was not announced.
     pub fn classified(&self, origin: NodeId, lsn: Lsn) -> Option<bool> {
         let known = self.known.borrow();
         let is_gap = known.pending.get(&origin).is_some_and(|(pending, _)| *pending == lsn);
@@ -143,9 +143,10 @@ pub async fn load(node: &ThisNode) -> Result<()> {
     Ok(())
 }
 
-/// Precedes the commit of a transaction with quarantined changes. `cause` is `None` for a direct write.
+/// Announces a transaction with quarantined changes before it commits. `cause` is `None` for a direct write.
 pub async fn announce(node: &ThisNode, origin: NodeId, lsn: Lsn, cause: Option<String>) {
-    // Replication must continue without a majority, so only the first gap waits then. The report is repeated later.
+    // Replication must continue without a majority, so in that case only the first gap waits for its report. The report
+    // is repeated later.
     let must_report = cause.is_some() && (node.gaps.cause().is_none() || sees_majority(node));
     node.gaps.known.send_modify(|known| match cause {
         Some(cause) => drop(known.pending.insert(origin, (lsn, cause))),

@@ -168,7 +168,7 @@ impl ThisNode {
     }
 
     /// The session for short statements that set nothing and wait for no user's lock. A login costs the server as much
-    /// as a hundred of them, and an agent that starts has dozens.
+    /// as a hundred such statements, and a starting agent runs dozens.
     pub async fn shared_sql(&self) -> synapsedb_pg::Result<Arc<client::Client>> {
         reuse(&self.shared_session, self.sql("shared")).await
     }

@@ -67,7 +67,7 @@ pub async fn create_and_take(client: &Client, name: &str, tries_max: u32) -> Res
 /// may take a moment to exit.
 ///
 /// # Errors
-/// The previous session does not release it, or the server cannot be reached or reports an error.
+/// The previous session does not release the origin, or the server cannot be reached or reports an error.
 pub async fn take(client: &Client, name: &str, tries_max: u32) -> Result<()> {
     let sql = "select pg_catalog.pg_replication_origin_session_setup($1)";
     let mut tries = 0;

@@ -76,15 +76,15 @@ pub struct Scope {
     pub main_config: Option<synapsedb_pg::Config>,
     /// The session that the monitoring tasks of an additional database share.
     pub monitor_session: SharedSession,
-    /// Only the stream of the main database carries roles.
+    /// Waits for the roles that a transaction may name, because only the main database's stream carries roles.
     pub roles: Option<RoleBarrier>,
-    /// No probes are written, so that the streams can come to rest before a suspension.
+    /// Whether probes are paused, so that the streams can become idle before a suspension.
     pub is_quiet: AtomicBool,
     /// Whether the database has distributed tables; absent until the router knows that.
     pub is_sharded: Mutex<Option<bool>>,
     /// How many probes have been written or are being written.
     pub probes: AtomicU64,
-    /// By when, on the lease clock, the previous instance for this database had stopped.
+    /// The lease clock time by which the previous instance for this database had stopped.
     pub previous_stop_ms: u64,
 }
 

@@ -25,7 +25,8 @@ pub(super) fn serve(manager: &Arc<Manager>) {
     });
 }
 
-/// `node` runs the statement. Only its agent knows a new database, and how many connections its server has left.
+/// Decides whether a statement may run in a database on `node`. Only that node's agent knows about a new database, and
+/// how many connections its server has left.
 pub(super) async fn admit(manager: &Manager, node: NodeId, name: &str) -> Admission {
     let known = manager.state().databases.find(name);
     let admission = if node == manager.here() || known.is_some_and(|id| manager.is_active(id)) {
@@ -99,7 +100,8 @@ async fn await_room(manager: &Manager, id: DatabaseId) -> Admission {
     Admission::Replicated
 }
 
-/// Such an agent reports a local database as an error, or replicates no additional databases at all.
+/// Requests admission from an agent of an earlier release. Such an agent reports a local database as an error, or
+/// replicates no additional databases at all.
 async fn ask_earlier_release(manager: &Manager, node: NodeId, name: &str) -> Admission {
     let request = commands::Request::Complete { names: vec![name.to_owned()], held: None };
     match commands::call(manager, node, request).await {

@@ -9,7 +9,8 @@ use synapsedb_core::lsn::Lsn;
 use super::instances::Manager;
 use crate::monitoring;
 
-/// Exists while this node archives. A failed archiver drops it, so that active databases do not accumulate.
+/// Delays suspensions while this node archives.
+/// A failed archiver drops the hold, so that active databases do not accumulate.
 pub struct ArchiveHold(Arc<Manager>);
 
 impl ArchiveHold {

@@ -55,6 +55,7 @@ pub(super) async fn template_of(manager: &Manager, client: &Client) -> Result<Op
     Ok(template.filter(|id| manager.state().databases.existing.contains_key(id)))
 }
 
+/// Announces a new database to the other nodes.
 /// A node that misses the announcement creates the database after its registration.
 pub(super) fn announce(
     manager: &Manager,
@@ -75,7 +76,7 @@ pub(super) fn announce(
     }
 }
 
-/// Runs `statement`, the `CREATE DATABASE` of `id`, with the local template. Its clients are not disturbed.
+/// Runs `statement`, the `CREATE DATABASE` of `id`, with the local template, without disturbing the template's clients.
 pub(super) async fn copy(
     manager: &Manager,
     client: &Client,

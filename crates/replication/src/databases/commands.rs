@@ -1,5 +1,5 @@
-//! Accompanies a client's `CREATE`, `ALTER` or `DROP DATABASE`. The server runs the statement with its own checks and
-//! errors, and the reconciliation loop finds the result.
+//! Coordinates a client's `CREATE`, `ALTER` or `DROP DATABASE`. The server runs the statement with its own checks and
+//! errors, and the reconciliation loop detects the result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ use super::instances::{IDLE_MIN, Manager, POLL, WAIT_MAX};
 const SERVICE: &str = "databases.command";
 /// How long a statement waits for a node to create, rename or drop the database.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it waits for the contents to be published, and again for them to be applied.
+/// How long a statement waits for the database's contents to be published, and again for them to be applied.
 const CONTENTS_TIMEOUT: Duration = Duration::from_secs(300);
 const CALL_TIMEOUT: Duration = TIMEOUT.saturating_add(CONTENTS_TIMEOUT).saturating_mul(2);
 

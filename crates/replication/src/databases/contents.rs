@@ -167,7 +167,7 @@ impl SchemaCopy {
             (_, "GRANT" | "REVOKE") if text.contains(" ON SCHEMA ") => {
                 self.deferred.push((tag, text))
             }
-            // Adding a primary key would reset it.
+            // Adding a primary key would reset the replica identity.
             (_, "ALTER TABLE") if text.ends_with(" REPLICA IDENTITY FULL") => {
                 self.deferred.push((tag, text))
             }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::lifecycle::catalog::ServerDatabase;
 
-/// Writers wait during a dump, and one of them could hold a lock that the dump needs.
+/// The time limit of a dump. Writers wait during a dump, and one of them could hold a lock that the dump needs.
 const DUMP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The OIDs of a system catalog and of a row in it.
@@ -43,7 +43,7 @@ pub(super) async fn dump(
     tokio::task::spawn_blocking(move || parse(&text)).await?
 }
 
-/// Omits the progress messages.
+/// The error in the output of `pg_dump`, without the preceding progress messages.
 fn error_of(messages: &str) -> &str {
     messages[messages.find("pg_dump: error: ").unwrap_or(0)..].trim()
 }

@@ -44,7 +44,7 @@ pub(super) struct Instance {
     pub(super) stop: Shutdown,
     pub(super) task: Mutex<Option<JoinHandle<Result<()>>>>,
     pub(super) started: Instant,
-    /// How many transactions other than probes it had published at the last check.
+    /// How many transactions other than probes the instance had published at the last check.
     pub(super) published: AtomicU64,
 }
 
@@ -83,11 +83,11 @@ pub(super) struct Entry {
     pub(super) instance: watch::Sender<Option<Arc<Instance>>>,
     /// Whether the database's replication runs on enough nodes for clients to write without delay.
     pub(super) is_ready: AtomicBool,
-    /// The ends of its spools while no instance has them open; absent until they have been read.
+    /// The ends of the database's spools while no instance has them open; absent until they have been read.
     pub(super) tails: Mutex<Option<VersionVector>>,
     /// The catalog fingerprint and the definitions of the last copy of this template.
     pub(super) definitions: tokio::sync::Mutex<Option<(String, Arc<Definitions>)>>,
-    /// Locked while it is prepared for a copy, so that concurrent copies share the work.
+    /// Locked while the template is being prepared for a copy, so that concurrent copies share the work.
     pub(super) preparing: tokio::sync::Mutex<()>,
     pub(super) state: Mutex<EntryState>,
 }
@@ -98,7 +98,7 @@ pub(super) struct EntryState {
     /// The number of [`InUse`] guards.
     users: usize,
     pub(super) holds: Vec<Hold>,
-    /// When it was last used as a template.
+    /// When the database was last used as a template.
     copied: Option<Instant>,
     pub(super) announced: Option<Announcement>,
     /// Describes the initial contents, if this node has published them and the others can clone them.

@@ -95,7 +95,7 @@ impl Handle {
         self.0.catch_up(only, limit).await.map(drop)
     }
 
-    /// Has the replication of a database resumed, without waiting.
+    /// Requests that the replication of a database be resumed, without waiting.
     pub fn request(&self, id: DatabaseId) {
         let entry = self.0.entry(id);
         entry.touch();
@@ -108,7 +108,7 @@ impl Handle {
         Ok((instance.node().postgres.local(), in_use))
     }
 
-    /// Has the running nodes reset `ALLOW_CONNECTIONS false` for the active databases. Failures are only logged.
+    /// Makes the running nodes reset `ALLOW_CONNECTIONS false` for the active databases. Failures are only logged.
     pub async fn allow_connections(&self) {
         reopening::reopen_everywhere(&self.0, None).await;
     }

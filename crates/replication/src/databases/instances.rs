@@ -189,7 +189,7 @@ impl Manager {
         self.limits.lock().iter().find_map(|limit| limit.prevents_resuming(active, demand))
     }
 
-    /// Whether a client could not have another database resumed.
+    /// Whether a server limit would prevent resuming another database for a client.
     pub(super) fn is_crowded(&self) -> bool {
         self.shortage(self.state().databases.active().count(), Demand::Client).is_some()
     }
@@ -209,8 +209,8 @@ impl Manager {
         self.state().databases.active().filter(is_starting).count()
     }
 
-    /// Has all nodes resume a database; for a client, after earlier clients and once few others are starting. Fails
-    /// with [`Shortage`] if this server has no room for it.
+    /// Makes all nodes resume a database. A client's request waits for earlier clients, and until few other databases
+    /// are starting. Fails with [`Shortage`] if this server has no room for the database.
     pub(super) async fn resume(&self, id: DatabaseId, demand: Demand) -> Result<()> {
         let started = Instant::now();
         let turn = (demand == Demand::Client && !self.is_active(id)).then(|| self.turns.join());
@@ -275,7 +275,7 @@ impl Manager {
                     Ok((writer, _)) => {
                         received.advance(origin, writer.tail().commit_lsn);
                     }
-                    // The instance sets it aside and fetches it again.
+                    // The instance sets the corrupt spool aside and fetches it again.
                     Err(spool::SpoolError::Corrupt { .. }) if origin != self.here() => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -31,7 +31,8 @@ pub(super) struct LagMonitor {
 }
 
 impl LagMonitor {
-    /// Takes this node if its cluster state is not current. Only the time after the agent's start matters.
+    /// Records whether the local cluster state is outdated: `node` is this node if so, and otherwise `None`. Calls have
+    /// no effect once the state has been current since the agent started.
     pub(super) fn set_outdated(&mut self, node: Option<NodeId>) {
         if !self.has_been_current {
             self.baselines.clear();
@@ -72,7 +73,7 @@ impl LagMonitor {
         }
     }
 
-    /// `facts` returns what a node has just reported about an additional database.
+    /// Measures each node's lag. `facts` returns what a node has just reported about an additional database.
     pub(super) fn measure<'a>(
         &mut self,
         state: &ClusterState,

@@ -20,9 +20,9 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// A change of `ALLOW_CONNECTIONS`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
-    /// Permanently, because the next commit or failover would stall again.
+    /// Allows connections permanently, because the next commit or failover would stall again.
     Open,
-    /// Until the slot has advanced.
+    /// Allows connections until the slot has advanced.
     OpenForFreezing,
     Closed,
 }
@@ -67,7 +67,7 @@ pub(super) async fn run(manager: &Manager) {
     }
 }
 
-/// Reopens one database or all. It includes the other running nodes, because a quorum needs their spools.
+/// Reopens one database or all, also on the other running nodes, because a quorum needs their spools.
 pub(super) async fn reopen_everywhere(manager: &Manager, only: Option<DatabaseId>) {
     let mut calls = Vec::new();
     for node in manager.running_peers() {
@@ -87,8 +87,9 @@ async fn reopen_here(manager: &Manager, is_needed: impl Fn(DatabaseId) -> bool) 
     }
 }
 
-/// A database that is needed gets resumed, but a slot replacement needs no instance.
-/// A held database is being dropped, renamed or copied, and a new session would make that statement fail.
+/// Whether a database that refuses connections may block the agent. A needed database is active, but a slot replacement
+/// needs no instance. A held database is excluded: it is being dropped, renamed or copied, and a new session would make
+/// that statement fail.
 fn may_block(manager: &Manager, found: &Observed) -> bool {
     let Some(id) = found.local.id else { return false };
     found.refuses_connections
@@ -124,7 +125,8 @@ async fn set_access(manager: &Manager, found: &Observed, access: Access) {
     }
 }
 
-/// Returns whether the setting has changed. The same transaction records the duty to restore it.
+/// Changes `ALLOW_CONNECTIONS`, and returns whether its value has changed. The same transaction records whether the
+/// setting must be restored.
 async fn alter_database(manager: &Manager, found: &Observed, access: Access) -> Result<bool> {
     // A synchronous commit could wait for the very database that is closed.
     let settings = [("lock_timeout", "1s"), ("synchronous_commit", "local")];

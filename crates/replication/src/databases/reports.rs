@@ -30,7 +30,7 @@ const HANDOVER_WAIT: Duration = Duration::from_secs(15);
 #[derive(Serialize, Deserialize)]
 struct Report {
     is_busy: bool,
-    /// Unlike `is_busy`, it lets the streams come to rest.
+    /// Whether the archiver delays the suspension. Unlike `is_busy`, this lets the streams become idle.
     awaits_archiver: bool,
     /// Absent until the instance publishes.
     facts: Option<Facts>,
@@ -114,7 +114,8 @@ pub(super) async fn run(manager: &Arc<Manager>) {
     }
 }
 
-/// The reports omit the databases whose replication does not run on a node.
+/// Queries the applied positions of stale nodes, because a node's report omits the databases whose replication does not
+/// run there.
 async fn query_stale_nodes(
     manager: &Manager,
     nodes: &BTreeMap<NodeId, Vec<DatabaseId>>,
@@ -131,7 +132,8 @@ async fn query_stale_nodes(
     }
 }
 
-/// On the primary, once all running nodes can hand over their sequences. The endpoints hold writes until then.
+/// Takes over the sequences on the primary, once all running nodes can hand them over.
+/// The endpoints hold writes until then.
 async fn take_over_sequences(
     manager: &Manager,
     entry: &Entry,

@@ -45,7 +45,7 @@ pub(super) async fn record_new(client: &Client, name: &str, adopts: bool) -> Res
     Ok(())
 }
 
-/// The database has no instance during a step.
+/// Runs one step. The database has no instance during a step.
 pub(super) async fn run(
     manager: &Manager,
     id: DatabaseId,
@@ -213,7 +213,7 @@ async fn begin_set_up(manager: &Manager, database: &ServerDatabase) -> Result<Cl
     {
         bail!(shortage);
     }
-    // Without this stream, no commit on the server would be acknowledged.
+    // Without the physical WAL stream, no commit on the server would be acknowledged.
     if node.scope.server.ledger.lock().scanned <= Some(Lsn::ZERO) {
         wal_watch::connect(node, None).await?;
     }

@@ -165,7 +165,7 @@ pub(super) async fn verify_progress(manager: &Manager, entry: &Entry) -> Result<
         }
         let id = SpoolId { cluster: node.identity.cluster_id, origin, incarnation };
         let (_writer, spool) = match spool::open(&path, id, node.config.spool) {
-            // The next instance fetches it again.
+            // The next instance fetches the corrupt spool again.
             Err(SpoolError::Corrupt { .. }) => continue,
             opened => opened?,
         };

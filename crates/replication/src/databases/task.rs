@@ -32,7 +32,7 @@ const SLOT_LAG_BYTES: u64 = 64 << 20;
 const SLOT_AGE_MAX: Duration = Duration::from_secs(600);
 /// Before a start, replacing the slot is faster than decoding this much WAL of other databases.
 const START_LAG_BYTES: u64 = 4 << 20;
-/// Only a running instance closes and prunes terms.
+/// A suspended database is resumed at this many ended terms, because only a running instance closes and prunes terms.
 const ENDED_TERMS_MAX: usize = 8;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -281,7 +281,8 @@ impl Reconciler<'_> {
             state.found_unchanged = Some(Instant::now());
             return (state.is_parked && is_dirty).then_some(Operation::Park);
         }
-        // VACUUM and ANALYZE need no instance. Other catalog changes do, because it polls for those without triggers.
+        // VACUUM and ANALYZE need no instance. Other catalog changes do, because the instance polls for changes that
+        // fire no trigger.
         if is_dirty
             && !has_work
             && !has_write
@@ -302,7 +303,7 @@ impl Reconciler<'_> {
         if std::mem::take(&mut state.lacks_room) {
             state.failure = None;
         }
-        // The slot retains the commit timestamps that this needs.
+        // The slot retains the commit timestamps that progress verification needs.
         if !state.is_progress_verified
             && synapsedb_apply::aborts_advance_progress(self.manager.node())
         {
@@ -371,7 +372,8 @@ async fn attempt(
     entry
 }
 
-/// A commit that waits in a database without replication delays the commits of all other databases.
+/// Terminates the sessions whose commits wait in a database without replication, because they delay the commits of all
+/// other databases.
 async fn terminate_waiting(manager: &Manager, found: &Observed) -> Result<()> {
     let client = manager.node().shared_sql().await?;
     client.query(include_str!("sql/terminate_waiting.sql"), &[&found.oid]).await?;
@@ -385,7 +387,7 @@ async fn perform(
     survey: &Survey,
 ) -> Result<()> {
     let found = || survey.get(entry.id).context("the database does not exist");
-    // The spools cannot be opened for this later, while an operation or an instance has locked them.
+    // Read the received positions now: the spools cannot be opened while an operation or an instance has locked them.
     if operation != Operation::Step(Step::Drop) {
         manager.received(entry)?;
     }

@@ -52,7 +52,8 @@ pub(super) async fn run(manager: &Manager) {
     }
 }
 
-/// Whether this node coordinates, and a client could still resume a database after `additional` others.
+/// Whether this node coordinates verification, and a client could still resume a database after `additional` more have
+/// been resumed.
 fn may_verify(manager: &Manager, additional: usize) -> bool {
     let active = manager.state().databases.active().count() + additional;
     manager.node().is_serving_primary()
@@ -60,7 +61,7 @@ fn may_verify(manager: &Manager, additional: usize) -> bool {
         && manager.shortage(active, Demand::Client).is_none()
 }
 
-/// `turns` caches when each database last completed a pass or had its turn.
+/// Chooses the next database to verify. `turns` caches when each database last completed a pass or had its turn.
 async fn choose(
     manager: &Manager,
     turns: &mut BTreeMap<DatabaseId, SystemTime>,
@@ -89,7 +90,7 @@ async fn choose(
         candidates.push((*id, last.elapsed().unwrap_or_default().as_millis() as u64, is_urgent));
     }
     let id = next_suspended(&candidates, manager.node().config.verify.background_interval_ms)?;
-    // A client may have kept the database active for a pass since.
+    // A pass may have completed in the meantime, while a client kept the database active.
     if let Some(later) = ended(id).filter(|ended| Some(ended) > turns.get(&id)) {
         turns.insert(id, later);
         return None;

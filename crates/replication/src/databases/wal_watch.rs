@@ -18,7 +18,7 @@ use crate::wal_scanner::{PAGE, WalScanner};
 
 /// How long a commit for which no session waits can delay the commits of other databases.
 const PENDING_CHECK: Duration = Duration::from_millis(10);
-/// A server that shuts down waits for a status update.
+/// The interval between status updates. A server that is shutting down waits for one.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Never returns.
@@ -124,7 +124,8 @@ async fn release_self_copies(manager: &Manager, client: &Client, end: Lsn) -> Re
     Ok(())
 }
 
-/// A server that refuses the stream cannot replicate additional databases, which must not stop the main database.
+/// Exempts all databases from the ledger if none has been adopted. A server that refuses the stream cannot replicate
+/// additional databases, but that must not stop the main database.
 fn exempt_unadopted(manager: &Manager) {
     let survey = manager.last_survey();
     if !survey.databases.iter().any(Observed::is_replicated) {

@@ -128,7 +128,8 @@ async fn texts(
     Ok(client.query(sql, parameters).await?.iter().map(|row| row.get(0)).collect())
 }
 
-/// An error is reported with the other obstacles, because one of them may hold the lock that the query needs.
+/// Queries the obstacles in one database. An error is reported with the other obstacles, because one of them may hold
+/// the lock that the query needs.
 async fn in_database(
     client: &Client,
     sql: &str,

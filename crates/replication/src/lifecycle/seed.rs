@@ -290,7 +290,8 @@ pub fn hold_copied(
         .commit_before(replayed)
         .with_context(|| format!("could not read spool {}", dir.display()))?;
     holds.advance(origin, through);
-    // All members have applied all their transactions. For other nodes, the source may be ahead of the copy.
+    // All members have applied all transactions of the departed nodes.
+    // For other nodes, the source may be ahead of the copy.
     for (node, lsn) in writer.tail().vector.iter().filter(|(node, _)| departed.contains(node)) {
         holds.advance(node, lsn);
     }
@@ -350,7 +351,7 @@ pub(crate) fn own_spool(
     Ok(open_own_spool(identity, spool_dir, limits)?.0)
 }
 
-/// Like [`own_spool`], also for reading.
+/// Like [`own_spool`], but also returns a handle for reading.
 pub(super) fn open_own_spool(
     identity: &Identity,
     spool_dir: &Path,

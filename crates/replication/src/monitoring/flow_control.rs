@@ -94,7 +94,7 @@ impl FlowControl {
             let backlogs = origins.filter_map(|(origin, received)| {
                 let sample = Sample { at_ms, received, applied: applied.get(origin) };
                 let backlog = meters.entry(origin).or_default().record(sample);
-                // Slower writers cannot shorten the lag behind a clock that is ahead.
+                // Slowing the writers cannot reduce a lag that is caused by the origin's clock being ahead.
                 backlog.filter(|_| !node.activity.has_waited_for_clock(origin, INTERVAL))
             });
             let backlog = backlogs.max();

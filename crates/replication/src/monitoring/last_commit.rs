@@ -19,13 +19,13 @@ use tokio::time::timeout;
 const IDS_MAX: i64 = 1024;
 const SETTINGS: &[(&str, &str)] = &[("plan_cache_mode", "force_generic_plan"), ("jit", "off")];
 
-/// Concurrent callers share one query.
+/// Determines the position of the last acknowledged commit. Concurrent callers share one query.
 #[derive(Default)]
 pub(crate) struct LastCommit(Mutex<Option<Session>>);
 
 struct Session {
     client: Client,
-    /// The sample is discarded with the connection, because a restarted server can reuse transaction IDs.
+    /// The previous sample. It is discarded with the connection, because a restarted server can reuse transaction IDs.
     last: Option<Sample>,
 }
 

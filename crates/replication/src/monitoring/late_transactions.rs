@@ -19,7 +19,7 @@ use super::{Handle, Subsystems};
 
 /// The service that returns the age of the oldest open transaction in milliseconds.
 const OLDEST: &str = "replication.oldest";
-/// Within this time after it responds again, a server has started the statements that were waiting in its sockets.
+/// Once a server responds again, it starts the statements that were waiting in its sockets within this time.
 const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_EVERY: Duration = Duration::from_millis(250);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ pub(crate) fn serve(parts: &Arc<Subsystems>) {
 }
 
 impl Handle {
-    /// This node is about to take the writes of an epoch.
+    /// Starts expecting late transactions if necessary, when this node is about to take over the writes of an epoch.
     pub fn expect_stragglers(&self, epoch: Epoch) {
         let node = &self.parts.recent.node;
         // With terms, the endpoints' late transactions are orphans, and direct writes in class local keep their rules.

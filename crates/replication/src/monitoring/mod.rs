@@ -77,7 +77,8 @@ impl Handle {
         status::collect(&self.parts)
     }
 
-    /// Why this node is not ready, or nothing: replication must run, and must not lag behind an up-to-date majority.
+    /// Why this node is not ready, if it is not.
+    /// Replication must be running, and must not lag behind an up-to-date majority.
     pub fn not_ready(&self) -> Option<String> {
         let terms = &self.parts.recent.terms;
         // Read first: the check may find orphans between the two reads.
@@ -112,7 +113,7 @@ impl Handle {
         self.not_ready().is_none() && self.lag_warnings().is_empty()
     }
 
-    /// Like [`Self::has_caught_up`], also if a member has been down since the database was created.
+    /// Like [`Self::has_caught_up`], but also true if a member has been down since the database was created.
     pub fn can_own_shards(&self) -> bool {
         let node = &self.parts.recent.node;
         self.not_ready().is_none()
@@ -177,7 +178,7 @@ impl Handle {
         self.parts.recent.node.writes.watch()
     }
 
-    /// The received position of each incarnation of the other nodes.
+    /// The local spool of each of the other nodes, by node and incarnation.
     pub fn received(&self) -> BTreeMap<(NodeId, Incarnation), Spool> {
         let recent = &self.parts.recent;
         let others = recent.spools.all().into_iter();
@@ -185,7 +186,7 @@ impl Handle {
         others.map(|(origin, (life, spool))| ((origin, life), spool)).collect()
     }
 
-    /// Whether the complete transaction of another node that begins with `first` takes effect.
+    /// Whether another node's complete transaction, whose first frame is `first`, takes effect.
     ///
     /// # Errors
     /// The spool cannot be read.
@@ -237,7 +238,7 @@ impl Handle {
         two_phase::await_decided(&self.parts.recent).await;
     }
 
-    /// By when, on the lease clock, the previous components of this database had stopped.
+    /// The lease clock time by which the previous components of this database had stopped.
     pub fn previous_stop_ms(&self) -> u64 {
         self.parts.recent.node.scope.previous_stop_ms
     }

@@ -19,7 +19,7 @@ pub struct OrphanPeriod {
     pub end: Option<WalPoint>,
 }
 
-/// All periods of this incarnation. One that has just ended can also be listed without its end.
+/// All periods of this incarnation. A period that has just ended can also be listed without its end.
 ///
 /// # Errors
 /// The server or the spool reports an error.

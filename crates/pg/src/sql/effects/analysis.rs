@@ -17,9 +17,9 @@ use crate::sql::{guarded, has_clock_literal, parse};
 
 /// DDL counts as a write to this name, whose triggers are the event triggers.
 pub(super) const EVENT_TRIGGERS: &str = "event triggers";
-/// Likewise for all triggers on TRUNCATE, which CASCADE can reach.
+/// The name that stands for all TRUNCATE triggers, because CASCADE can reach any of them.
 pub(super) const TRUNCATE_TRIGGERS: &str = "truncate triggers";
-/// Likewise for all triggers that can fire during a commit.
+/// The name that stands for all triggers that can fire during a commit.
 pub(super) const DEFERRED_TRIGGERS: &str = "deferred triggers";
 const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
 /// How deeply DO blocks and command strings may nest.
@@ -94,7 +94,7 @@ impl Analysis {
         analysis
     }
 
-    /// Records code that cannot be analyzed. It is assumed to do everything that its text mentions.
+    /// Records code that cannot be analyzed. The code is assumed to do everything that its text mentions.
     pub(super) fn opaque(&mut self, code: &str) {
         self.effects.insert(&[E::Unknown]);
         self.effects.insert_if(mentions_commit_scope(code.as_bytes()), E::MaySetScope);
@@ -242,7 +242,7 @@ impl Analysis {
     fn walk(&mut self, value: &Value, root: &Value) {
         match value {
             Value::String(text) => self.effects.insert_if(text.contains(UNQUOTED), E::Unknown),
-            // Unquoted text in the place of a relation, such as TG_TABLE_NAME, is taken for a name.
+            // Unquoted text in the place of a relation, such as TG_TABLE_NAME, is treated as a name.
             Value::Object(fields) if fields.contains_key("relpersistence") => {
                 self.refer(Access::Read, text(&value["relname"]));
                 self.walk(&value["alias"], root);

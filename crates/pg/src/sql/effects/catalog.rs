@@ -11,7 +11,7 @@ use crate::sql::tokens::Tokens;
 
 /// Returns the [`Definition`]s of a database. The search path must start with `pg_catalog`.
 pub const DEFINITIONS_SQL: &str = include_str!("definitions.sql");
-/// Returns a value that changes with the definitions, at a fraction of their cost.
+/// Returns a value that changes whenever the definitions do, and is much cheaper to query.
 pub const FINGERPRINT_SQL: &str = include_str!("fingerprint.sql");
 
 /// Stands for the casts and operators that a statement can use without naming them.
@@ -23,7 +23,7 @@ const ACCESSES: [Access; 4] = [Access::Call, Access::Read, Access::Write, Access
 /// The kind, the name and the code of an object, as `definitions.sql` describes them.
 pub type Definition = (String, String, String);
 
-/// The effects of a database's objects. The default knows only the built-in functions.
+/// The effects of a database's objects. The default catalog contains only the built-in functions.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// The position of each name in `effects`, which has one element per [`Access`].
@@ -78,7 +78,7 @@ impl Analyzer {
                 "view" | "read" => graph.define(Access::Read, name, &dependency(code)),
                 "write" => graph.define(Access::Write, name, &dependency(code)),
                 "insert" => graph.define(Access::Insert, name, &dependency(code)),
-                // The server replans by itself for another search path.
+                // The server replans automatically when the search path changes.
                 "setting" if code != "search_path" => {
                     let mut analysis = Analysis::default();
                     analysis.effects.insert(&[Effect::SetsLocally]);
@@ -289,7 +289,7 @@ impl Graph {
             if !read.is_trivial() && name.starts_with(|it| "+-*/<>=~!@#%^&|`?".contains(it)) {
                 catalog.operators.push(name.clone());
             }
-            // The lexical traits take a function with the name of a keyword for a built-in one.
+            // The lexical traits treat a function that is named like a keyword as a built-in function.
             catalog.affects_reads |= keyword::of(name.as_bytes()).is_some()
                 && !catalog.effects[position + Access::Call as usize].is_trivial();
             catalog.has_row_functions |= name.starts_with('.') && *read != Effects::default();
@@ -332,7 +332,7 @@ fn dependency(code: &str) -> Analysis {
 /// The effects of an object that a computed name may denote. Its sequences and table locks are found at run time.
 fn generalized(effects: &Effects) -> Effects {
     let mut general = effects.without_items();
-    // One such table must not make every generic audit trigger fail or pin its session.
+    // A single table with these effects must not make every generic audit trigger fail or pin its session.
     general.weaken(&[
         Effect::AdvisoryLock,
         Effect::SetsComputed,
@@ -340,7 +340,7 @@ fn generalized(effects: &Effects) -> Effects {
         Effect::RunsHiddenCommand,
         Effect::UsesVariables,
     ]);
-    // Nor must it make all their commits wait for the agent, or raise a warning.
+    // A single table must not make the commits of all such triggers wait for the agent or raise a warning.
     general.remove(&[
         Effect::SetsSequence,
         Effect::ChangesGlobals,

@@ -79,7 +79,7 @@ impl Body<'_> {
             "raise" => {
                 let levels = ["debug", "log", "info", "notice", "warning", "exception"];
                 let mut at = self.tokens.skip(at + 1, &levels);
-                // The message cannot become a command.
+                // The message of RAISE is never executed as a command.
                 while self.tokens.string(at).is_some() {
                     at += 1;
                 }
@@ -97,7 +97,7 @@ impl Body<'_> {
         let start =
             self.tokens.skip(at + 1, &["constant", "no", "scroll", "binary", "insensitive"]);
         if self.tokens.is(start, &["cursor"]) {
-            // Only the SQL command has these options.
+            // Only the SQL command DECLARE has these options; a PL/pgSQL cursor declaration does not.
             self.declares = !self.tokens.is(start + 1, &["with", "without"]);
             return match self.declares {
                 true => self.query(self.find(start, &["for", "is"]) + 1, ";"),

@@ -31,7 +31,7 @@ pub enum Effect {
     MaySetScope,
     /// Creates session state other than parameters.
     Holds,
-    /// Releases such state.
+    /// Releases session state other than parameters.
     Releases,
     /// Creates session state that the server cannot list, such as a random seed or a `dblink` connection.
     HoldsUnlisted,
@@ -47,7 +47,7 @@ pub enum Effect {
     UsesVariables,
     /// Changes a parameter for the transaction, which affects the plans that are cached meanwhile.
     SetsLocally,
-    /// That parameter may affect how the transaction's further statements are parsed.
+    /// Changes a parameter for the transaction that may affect how its later statements are parsed.
     SetsParsing,
     /// Changes a parameter that affects how literals are read, such as the time zone.
     SetsLiterals,
@@ -63,7 +63,7 @@ pub enum Effect {
     Unlogged,
     /// Acquires an advisory lock.
     AdvisoryLock,
-    /// Uses state that each server has for itself, such as a lock or an unlogged table.
+    /// Uses state that is local to one server, such as a lock or an unlogged table.
     NodeLocal,
     /// Locks rows or tables that are known only at run time.
     LocksAny,
@@ -71,7 +71,7 @@ pub enum Effect {
     Draws,
     /// Advances a sequence that is known only at run time.
     DrawsAny,
-    /// Calls `setval` for such a sequence.
+    /// Calls `setval` for a sequence that is known only at run time.
     SetsAnySequence,
     /// Calls `setval` for any sequence, known or not.
     SetsSequence,
@@ -96,13 +96,13 @@ pub enum Effect {
 pub enum Item {
     /// Changes this custom parameter for the session.
     Setting(Arc<str>),
-    /// Changes it for the transaction, or for the duration of a call.
+    /// Changes this custom parameter for the transaction, or for the duration of a call.
     LocalSetting(Arc<str>),
     /// Advances the sequence with this OID.
     Sequence(u32),
     /// Locks rows of this table.
     RowLock(Arc<str>),
-    /// Can lock rows of this table, or of any if the name is empty, in an upsert that does not change them.
+    /// Can lock rows of this table (of any table if the name is empty) in an upsert that does not change them.
     ConflictLock(Arc<str>),
     /// Locks this table against writers.
     TableLock(Arc<str>),

@@ -193,7 +193,7 @@ impl<'a> ChangeDecoder<'a> {
         if published.is_empty() { Ok(()) } else { self.stage(&message) }
     }
 
-    /// The table that has a file now, if the publisher uses its rows.
+    /// The table that is currently stored in `file`, if the publisher uses its rows.
     async fn table(&mut self, file: RelationFile) -> Result<Option<Arc<Table>>> {
         if let Some(table) = self.tables.get(&file) {
             return Ok(table.clone());
@@ -250,7 +250,7 @@ impl<'a> ChangeDecoder<'a> {
         Ok(())
     }
 
-    /// Precedes every change that is staged.
+    /// Stages the table's relation message if necessary. Call this before staging any change.
     fn describe(&mut self, table: &Table, width: usize) -> Result<()> {
         self.omissions.add_published(table);
         if self.described.insert(table.oid, width) == Some(width) {
