@@ -18,12 +18,12 @@ use synapsedb_replica::this_node::user_writes::UserWrites;
 use crate::instance;
 use crate::lifecycle::catalog::ServerDatabase;
 
-/// An agent retries indefinitely, but no operator can remove the cause of a failure on a private copy.
+/// The failure limit. An agent retries indefinitely, but no operator can fix a failure on a private copy.
 const FAILURES_MAX: u64 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Applies the [`RESTORED`] spool of a database, if it has one. `cluster` must not reach any other node.
-/// Returns the tables in which conflicts were resolved, each with their number.
+/// Returns the tables in which conflicts were resolved, each with its number of conflicts.
 ///
 /// # Errors
 /// A transaction cannot be applied completely.

@@ -52,10 +52,10 @@ const LARGE_OBJECTS_COUNTED_MAX: u64 = 1000;
 /// How often the conflict log is trimmed to its limits.
 const CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(10);
 
-/// The same in an idle database, where entries only expire.
+/// The trim interval in an idle database, where entries only expire.
 const IDLE_CONFLICTS_TRIMMED_EVERY: Duration = Duration::from_secs(600);
 
-/// After this many intervals, progress is read although no transaction has arrived.
+/// After this many intervals, progress is read even if no transaction has arrived.
 const IDLE_PROGRESS_INTERVALS: u32 = 8;
 
 /// Runs replication.

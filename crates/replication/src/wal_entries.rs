@@ -21,7 +21,7 @@ const HAS_INVALIDATIONS: u32 = 1 << 3;
 const IS_PREPARED: u32 = 1 << 4;
 const HAS_STATISTICS: u32 = 1 << 8;
 
-/// The findings since the caller last emptied them.
+/// The entries and commits found since the caller last cleared them.
 #[derive(Default)]
 pub struct WalEntries {
     /// The position, the OID of the database and the text of each entry.
@@ -34,7 +34,7 @@ pub struct WalEntries {
 }
 
 impl WalEntries {
-    /// For the WAL of this major version.
+    /// Creates an empty collection for the WAL of this PostgreSQL major version.
     pub fn new(major: u32) -> Self {
         Self { statistics_bytes: if major < 18 { 12 } else { 16 }, ..Self::default() }
     }

@@ -30,7 +30,7 @@ const TRANSACTION_OPERATION: u8 = 0x70;
 /// Commit and abort, also of prepared transactions. Recovery to a time can stop only at these records.
 const TRANSACTION_ENDS: [u8; 4] = [0x00, 0x20, 0x30, 0x40];
 
-/// The findings in the WAL that has been scanned.
+/// A summary of the WAL that has been scanned.
 #[derive(Debug, Default)]
 pub struct WalSummary {
     /// The latest time at which a transaction ended. Recovery reaches any earlier target time.
@@ -45,7 +45,7 @@ pub struct WalSummary {
 /// A parser that accepts WAL in chunks of any size.
 #[derive(Default)]
 pub struct WalScanner {
-    /// The findings so far.
+    /// A summary of the WAL scanned so far.
     pub summary: WalSummary,
     /// The commit records so far, if they are collected.
     pub(crate) commits: Option<Vec<CommitRecord>>,

@@ -15,11 +15,11 @@ use tokio_postgres::error::SqlState;
 use super::Subsystems;
 
 const SERVICE: &str = "replication.publish";
-/// How long a client waits, which it cannot cancel.
+/// How long a client waits for the publication. The client cannot cancel the wait.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The time that a response may take in addition.
+/// The extra time allowed for a response.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
-/// The lock's holder can be an open transaction of the application that is waiting.
+/// Limits lock waits, because the lock may be held by an open transaction of the waiting application.
 const SETTINGS: &[(&str, &str)] = &[("lock_timeout", "2s")];
 const PUBLISH_GLOBALS: &str = "select synapsedb.settle_globals_if_changed(true, false, false)";
 const OWNERS_MARK: &str = "select synapsedb.owners_mark()";

@@ -31,7 +31,7 @@ const POSITION: &str = "replication.position";
 const REACH: &str = "replication.reach";
 /// A server that is committing flushes its WAL within this time; an idle server needs an explicit flush.
 const FLUSHED_WITHIN: Duration = Duration::from_millis(2);
-/// The time that a response may take in addition to the requested wait.
+/// The extra time allowed for a response, beyond the requested wait.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
 /// The position that a peer is to wait for, and the timeout.
@@ -117,8 +117,8 @@ pub(crate) fn serve(parts: &Arc<Subsystems>) {
     });
 }
 
-/// This node's position. It includes every commit that was acknowledged to a client, because the WAL has been read past
-/// its commit record.
+/// Returns this node's position. The position includes every commit that was acknowledged to a client, because the WAL
+/// has been read past the commit record.
 async fn own(parts: &Subsystems, limit: Duration) -> Result<Position> {
     let recent = &parts.recent;
     let asked = async {
@@ -163,8 +163,8 @@ pub(super) async fn look(client: &Client, database: DatabaseId) -> Result<(Lsn, 
     Ok((read, applied))
 }
 
-/// Waits until readers here can see everything through `target`, the node's own commits included: peers may know of
-/// them before they are visible here.
+/// Waits until local readers can see every transaction up to `target`. That includes the node's own commits, because
+/// peers may know of them before they are visible locally.
 async fn reach(
     parts: &Subsystems,
     target: &VersionVector,

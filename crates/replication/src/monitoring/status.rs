@@ -12,7 +12,7 @@ use synapsedb_replica::this_node::{ThisNode, clock};
 use super::api::{LaneBody, PublisherBody, StatusBody};
 use super::{Subsystems, lag};
 
-/// How long after its start a node waits for the probes of all members, also of those that gossip does not know yet.
+/// How long after startup a node waits for the probes of all members, including members unknown to gossip.
 const GATHERING: Duration = Duration::from_secs(10);
 
 /// The staleness of local reads: the greatest age among the members' newest probe rows. Members whose agent or server
@@ -147,7 +147,7 @@ pub(super) fn fresh_ms(this: &ThisNode) -> u64 {
     this.config.probe_interval_ms.saturating_mul(3) + 1000
 }
 
-/// Why this node is not ready, if it is not.
+/// The reason why this node is not ready; `None` if it is ready.
 pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
     let this = &parts.recent.node;
     if let Some(failure) = this.activity.decoding_failure() {
@@ -181,7 +181,7 @@ pub(crate) fn not_ready(parts: &Subsystems) -> Option<String> {
         .flatten()
 }
 
-/// The members whose transactions this node has not caught up with, a sentence each. A member that is down is not
+/// One warning for each member whose transactions this node has not caught up with. A member that is down is not
 /// listed, unless nothing has ever arrived from it.
 pub(crate) fn lag_warnings(parts: &Subsystems) -> Vec<String> {
     let this = &parts.recent.node;

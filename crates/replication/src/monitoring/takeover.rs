@@ -26,7 +26,7 @@ impl Handle {
         spool.is_some_and(|(incarnation, _)| incarnation == term.incarnation)
     }
 
-    /// Waits at most `limit` until the stream of a term has been received up to `lsn`, and returns how far it is.
+    /// Waits at most `limit` until a term's stream has been received up to `lsn`. Returns the LSN received so far.
     pub async fn receive(&self, term: &Term, lsn: Lsn, limit: Duration) -> Lsn {
         let Some((_, spool)) = self.parts.recent.spools.get(term.node) else { return Lsn::ZERO };
         let mut tail = spool.tail_watch();
@@ -86,7 +86,7 @@ impl Handle {
         self.parts.sequences.take_over(epoch).await
     }
 
-    /// Applies the changes of roles that the earlier primaries have published. After a failure, the next poll does so.
+    /// Applies the role changes that earlier primaries have published. After a failure, the next poll applies them.
     pub async fn take_over_roles(&self) {
         if let Err(error) = polled_changes::apply_globals(&self.parts).await {
             tracing::warn!(
@@ -110,7 +110,7 @@ impl Handle {
         *self.parts.recent.node.scope.is_sharded.lock() = Some(is_sharded);
     }
 
-    /// Whether no transaction of an earlier term of this node is left, so that it can begin another term.
+    /// Whether all transactions of this node's earlier terms have ended, so that the node can begin another term.
     pub async fn has_finished_terms(&self) -> bool {
         let recent = &self.parts.recent;
         let Some((_, spool)) = recent.spools.get(recent.node.identity.node) else { return false };

@@ -1,7 +1,7 @@
 //! Detects the writes that logical decoding does not show: to catalogs, to sequences, and by open transactions.
 //!
-//! Each of them takes a transaction ID. On an idle server only the probes take any, and the probe rows contain their
-//! IDs. One detector serves all databases of the server.
+//! Each such write is assigned a transaction ID. On an idle server only probes use transaction IDs, and the probe rows
+//! contain those IDs. One detector serves all databases of the server.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use synapsedb_pg::client::Client;
 use synapsedb_replica::this_node::ThisNode;
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// More WAL than the probes of all nodes write within one interval.
+/// An upper bound for the WAL that the probes of all nodes write within one interval.
 const PROBE_WAL_BYTES_MAX: u64 = 8192;
 /// How often a write is reported to every database. A short-lived background worker leaves no trace of its database.
 const BROADCAST_INTERVAL: Duration = Duration::from_secs(120);

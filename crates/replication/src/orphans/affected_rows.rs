@@ -229,7 +229,7 @@ impl AffectedRows {
                 delete_rows(client, table, rows.columns(), keys.as_deref()).await?;
             }
             for (number, keys) in batches(rows).enumerate() {
-                // An earlier batch can have inserted a row whose key is equal but has another text.
+                // An earlier batch may have inserted a row with an equal key in a different text representation.
                 if number > 0 {
                     delete_rows(client, table, rows.columns(), keys.as_deref()).await?;
                 }

@@ -106,7 +106,7 @@ fn change_sql<'a>(
     })
 }
 
-/// The quoted names and the literals of the values that the row contains.
+/// The quoted column names and the literals of the values that the row contains.
 fn present<'a>(
     relation: &Relation,
     row: &[Value<'a>],

@@ -1,5 +1,5 @@
-//! Limits what a primary does with orphans while it is incomplete or suspect in their database. The former primary may
-//! then have the only correct copy of a table, which a revert would overwrite.
+//! Restricts a primary's orphan handling while the primary is incomplete or suspect in the orphans' database. The
+//! former primary may then have the only correct copy of a table, which a revert would overwrite.
 
 use std::collections::BTreeSet;
 

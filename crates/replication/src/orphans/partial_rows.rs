@@ -29,12 +29,12 @@ struct Version {
     disposition: Disposition,
     exists: bool,
     row: Row,
-    /// The transaction that wrote it, unless it precedes the orphans.
+    /// The transaction that wrote this version; `None` if the version precedes the orphans.
     writer: Option<(NodeId, Lsn)>,
 }
 
 impl PartialRows {
-    /// `None` if all nodes store the table.
+    /// The state for a partially stored table; `None` if all nodes store the table.
     pub(super) async fn of(client: &Client, table: &Table) -> Result<Option<Self>> {
         let row = client
             .query_one("select synapsedb.row_filter($1::text::regclass)::text", &[&table.quoted()])
@@ -43,7 +43,7 @@ impl PartialRows {
         Ok(shards.map(|shards| Self { shards, last: None, rows: BTreeMap::new() }))
     }
 
-    /// Takes the changes of the orphans in order, and then those of the other nodes, each with its transaction.
+    /// Adds a change with its transaction. The orphans' changes must come first, in order, then those of other nodes.
     pub(super) fn add(
         &mut self,
         table: &Table,

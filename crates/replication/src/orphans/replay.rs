@@ -20,7 +20,7 @@ use synapsedb_replica::this_node::origin::{is_variant, parse_origin_name};
 use synapsedb_spool::{Header, Spool};
 use synapsedb_transactions::replay::{Replay, StoredVersion, WrittenRows};
 
-/// Commit times are not strictly in commit order; the earliest of this many transactions counts.
+/// How many transactions are searched for the earliest commit time, since commit times are not strictly ordered.
 const REORDERED_MAX: usize = 256;
 
 /// Replays the orphans of one term, one after the other.
@@ -50,7 +50,7 @@ impl<'a> Replayer<'a> {
         }
     }
 
-    /// These orphans of the term have been replayed, by this node or by an earlier primary.
+    /// Records that these orphans of the term have been replayed, by this node or by an earlier primary.
     pub(super) async fn note_replayed(&mut self, orphans: &[Lsn]) -> Result<()> {
         let (term, orphans) = (self.term.id.0.cast_signed(), orphans.iter().map(Lsn::to_string));
         let orphans: Vec<_> = orphans.collect();

@@ -160,7 +160,7 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Whether the former primary has nothing that this node has not examined.
+    /// Whether this node has applied every transaction that the former primary has published.
     async fn has_applied_all(&self, term: &Term) -> bool {
         let applied = self.recent.node.applied.visible().get(term.node);
         let position = self.replication.position_of(term.node, POSITION_TIMEOUT).await;

@@ -180,15 +180,15 @@ impl Reverter<'_> {
         client
             .execute(include_str!("sql/forget_conflicts.sql"), &[&i32::from(here.get()), &lsns])
             .await?;
-        // Before the commit, which may succeed although this attempt is interrupted. If it fails, the next attempt
-        // also replaces the rows whose conflicts were resolved in between.
+        // Retract before the commit, which may succeed even if this attempt is interrupted. If the commit fails, the
+        // next attempt also replaces the rows whose conflicts were resolved in between.
         orphans.iter().for_each(|lsn| recent.history().retract(here, *lsn));
         recent.catalog_changed();
         self.commit(&client, Marker::Reverted).await?;
         Ok(rows)
     }
 
-    /// Records, in the open transaction, that it reverts the orphans from `first` on by a snapshot at `position`.
+    /// Records in the open transaction that the orphans from `first` on are reverted from a snapshot at `position`.
     async fn record(
         &self,
         client: &Client,

@@ -29,7 +29,7 @@ use super::table::{self, Table};
 use crate::monitoring::Handle;
 
 const SERVICE: &str = "replication.snapshot";
-/// How long the primary may take to apply and resolve what the former primary has.
+/// How long the primary may take to apply and resolve the former primary's transactions.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long writers of the tables may be kept waiting for the position.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ pub(super) enum Rows {
     Fragment { text: String, is_last: bool },
 }
 
-/// The former primary's end of a snapshot, which lasts until this is dropped.
+/// The former primary's handle to a snapshot. The snapshot lasts until the handle is dropped.
 pub(super) struct Snapshot {
     stream: PeerStream,
     /// The transactions of each node that the snapshot contains, as far as they write its tables.
@@ -77,7 +77,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Has the primary take a snapshot of `tables` that contains at least `contains`.
+    /// Requests a snapshot of `tables` from the primary that contains at least the positions `contains`.
     pub(super) async fn open(
         recent: &RecentWrites,
         primary: NodeId,
@@ -172,7 +172,7 @@ async fn begin(
     let own = replication.position_of(here, POSITION_TIMEOUT).await.map_err(|why| anyhow!(why))?;
     locker.batch_execute("rollback").await?;
     let mut position = own.applied;
-    // The last own transaction may depend on one that was applied after `applied` was read.
+    // This node's last transaction may depend on a transaction that was applied after `applied` was read.
     if let Some((_, spool)) = recent.spools.get(here)
         && let Ok((_, header)) = ChangeReader::at(&spool, own.published).await
     {

@@ -28,7 +28,7 @@ pub(super) struct StrandedTransactions {
     terms: Vec<Epoch>,
     /// When the server first responded after these terms had ended.
     ended_since: Option<Instant>,
-    /// The prepared transactions as of the end of the terms' last request. Until then, all prepared transactions count.
+    /// The transactions that were prepared when the terms' last request ended. Until then, all prepared ones count.
     members: Option<BTreeSet<String>>,
     blocking_since: BTreeMap<String, Instant>,
     revert_waits_since: Option<Instant>,
@@ -72,7 +72,7 @@ impl StrandedTransactions {
 
     async fn list(&mut self, recent: &RecentWrites) -> Result<BTreeMap<String, String>> {
         let client = recent.node.shared_sql().await?;
-        // In this order: a running request may be a PREPARE.
+        // The order matters, because a running request may be a PREPARE.
         let is_complete = self.is_complete() || self.have_requests_ended(&client).await?;
         let mut prepared = match recent.terms.takes_writes() {
             true => BTreeMap::new(),

@@ -34,7 +34,7 @@ pub(super) struct Table {
 pub(super) struct Column {
     pub(super) name: String,
     type_name: String,
-    /// The condition that an index finds it equal in the rows `t` and `k`. Without one, values are compared as text.
+    /// An indexable equality condition on this column of the rows `t` and `k`. If `None`, values are compared as text.
     equal: Option<String>,
     in_primary_key: bool,
     is_generated: bool,
@@ -92,8 +92,9 @@ impl Table {
         self.columns.iter().filter(is_copied).map(|column| column.name.clone()).collect()
     }
 
-    /// Inserts rows of another node, each a list of literals. The only row can be `$1`, which stands for the result of
-    /// the expression in `staged`. The caller must hold an exclusive lock, and end the transaction with [`commit`].
+    /// Inserts rows of another node, each a list of literals. A single row can be given as `$1`, which stands for the
+    /// result of the expression in `staged`. The caller must hold an exclusive lock, and end the transaction with
+    /// [`commit`].
     pub(super) async fn insert(
         &self,
         client: &Client,
@@ -122,7 +123,8 @@ impl Table {
         stored.map(|column| column.name.clone()).collect()
     }
 
-    /// Whether these are all columns, in order. Only PostgreSQL 18 and later publish generated columns.
+    /// Whether the names are all of the table's columns, in order. Only PostgreSQL 18 and later publish generated
+    /// columns.
     pub(super) fn has_columns<'n>(&self, names: impl Iterator<Item = &'n String>) -> bool {
         let is_generated = |name: &str| self.column(name).is_ok_and(|column| column.is_generated);
         names.filter(|name| !is_generated(name)).cloned().eq(self.stored_columns())

@@ -22,7 +22,7 @@ pub struct PoolRule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pooling {
     pub(crate) mode: PoolMode,
-    /// Server connections of one role in one database on one node.
+    /// The maximum number of server connections for one role in one database on one node.
     pub(crate) size: usize,
 }
 

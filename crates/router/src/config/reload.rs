@@ -90,7 +90,7 @@ impl ActiveConfig {
         self.0.load()
     }
 
-    /// The same through a per-thread cache, which is faster if nothing has changed.
+    /// Like `load`, but through a per-thread cache, which is faster if nothing has changed.
     pub(crate) fn follow(&self) -> CachedConfig {
         Cache::new(Arc::clone(&self.0))
     }

@@ -57,7 +57,8 @@ async fn every_peer(cluster: Arc<Cluster>, data: Bytes) {
         .await;
 }
 
-/// A session with a dedicated connection has that backend's process ID and key, which match only that backend.
+/// Sends a cancel request to every server. A session with a dedicated connection has its backend's process ID and key,
+/// which match only that backend.
 async fn every_server(servers: &Servers, cluster: &Cluster, data: Bytes) {
     let addresses: Vec<Address> = {
         let state = cluster.state.borrow();

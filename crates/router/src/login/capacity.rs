@@ -17,9 +17,9 @@ const OVERFLOW_MAX: usize = 256;
 pub(crate) struct Capacity {
     /// Clients that have sent a startup packet.
     pub(crate) clients: usize,
-    /// Connections that have not.
+    /// Connections that have not sent a startup packet yet.
     pub(super) startups: usize,
-    /// Further such connections, which must send the packet promptly.
+    /// Connections beyond `startups`, which must send their startup packet promptly.
     pub(super) overflow: usize,
     /// Cancel requests that are being forwarded.
     pub(super) cancels: usize,

@@ -91,7 +91,8 @@ impl Certificates {
     fn look(&self) {
         let stamps = self.files.stamps();
         let is_unchanged = *self.read.read() == stamps;
-        // The cause of a failure, such as permissions or a future validity period, can end without a new stamp.
+        // Retry after a failure: its cause, such as permissions or a future validity period, can end without a new
+        // stamp.
         if is_unchanged && !self.has_failed.load(Ordering::Relaxed) {
             return;
         }

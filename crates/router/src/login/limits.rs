@@ -15,14 +15,14 @@ use crate::wire::messages::Failure;
 pub(crate) struct Slots(Arc<AtomicUsize>);
 
 impl Slots {
-    /// Takes one, if fewer than `max` are taken.
+    /// Takes a slot, if fewer than `max` are taken.
     pub(crate) fn take(&self, max: usize) -> Option<Slot> {
         let one_more = |taken: usize| (taken < max).then_some(taken + 1);
         let taken = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
         taken.is_ok().then(|| Slot(Arc::clone(&self.0)))
     }
 
-    /// How many are taken.
+    /// The number of occupied slots.
     pub(crate) fn taken(&self) -> usize {
         self.0.load(Ordering::Acquire)
     }
@@ -50,7 +50,7 @@ struct ClientLimits {
 }
 
 impl ClientLimits {
-    /// Superusers are exempt from PostgreSQL's limits.
+    /// The limits that apply to a role. Superusers are exempt from PostgreSQL's limits.
     fn of(config: &Config, role: Option<&Role>) -> Self {
         let limit = |limit: i32| usize::try_from(limit).ok();
         let bound = role.filter(|role| !role.is_superuser);

@@ -79,7 +79,7 @@ impl Admission {
         }
     }
 
-    /// Enforces `tls.required`. A Unix-domain socket is the relay of a TLS client of the previous agent.
+    /// Enforces `tls.required`. A Unix-domain socket is accepted: it relays a TLS client of the previous agent.
     pub(crate) fn check_encryption(&self, client: &Socket) -> Result<(), Refusal> {
         if !self.tls_required || !matches!(client, Socket::Tcp(_)) {
             return Ok(());

@@ -14,9 +14,9 @@ use crate::wire::event_loop::Tcp;
 use crate::wire::messages::Failure;
 use crate::wire::socket::Socket;
 
-/// The time for the first byte while other connections wait.
+/// The timeout for the first byte while other connections wait.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time for the TLS handshake and the first packet while other connections wait.
+/// The timeout for the TLS handshake and the first packet while other connections wait.
 const FIRST_PACKET_TIMEOUT: Duration = Duration::from_millis(500);
 /// The factor by which the timeouts are longer while no connection waits.
 const UNCONTENDED_FACTOR: u32 = 5;

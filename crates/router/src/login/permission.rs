@@ -53,7 +53,7 @@ pub(super) fn check_privileges(startup: &StartupPacket, role: &Role) -> Result<(
     Err(Refusal::new(RefusalReason::Server, &Failure::new(sqlstate, message, "")))
 }
 
-/// An operator has closed the database to new clients.
+/// The error for a database that an operator has closed to new clients.
 pub(crate) fn disabled(database: &str) -> Failure {
     Failure {
         sqlstate: "55000",

@@ -20,13 +20,13 @@ use crate::route::Routes;
 use crate::route::positions::away;
 use crate::servers::trusted_login::{PEER_TIMEOUT, ROLE_SERVICE};
 
-/// How many lookups a worker retains for the time when no server responds.
+/// How many lookups a worker retains as a fallback in case no server responds.
 const RETAINED_MAX: usize = 10_000;
-/// Leaves most of `peers.calls_in_flight_max` to the rest of the agent.
+/// The limit on concurrent lookups, which leaves most of `peers.calls_in_flight_max` to the rest of the agent.
 const CONCURRENT_MAX: usize = 16;
-/// How long a lookup waits for a node that has failed, and may just have returned.
+/// How long a lookup waits for a failed node, which may have just recovered.
 const FAILED_TIMEOUT: Duration = Duration::from_millis(100);
-/// The same for a primary whose heartbeats are late, because it may only be busy.
+/// How long a lookup waits for a primary whose heartbeats are late. Such a primary may be busy rather than down.
 const SILENT_PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node other than the primary is skipped after [`PEER_TIMEOUT`].
 const SKIP_DURATION: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub(super) struct RoleLookup {
     /// No query was sent before this time.
     pub(super) started: Instant,
-    /// The deciding response is the first: the primary's, or else the local server's.
+    /// The nodes' responses. The first one decides the login: the primary's, or else the local server's.
     pub(super) responses: Vec<(NodeId, Option<Role>)>,
     /// Since when the nodes have returned these responses.
     unchanged_since: Instant,
@@ -46,7 +46,7 @@ pub(super) struct RoleLookup {
 pub(super) struct Roles {
     routes: Rc<Routes>,
     catalog: Catalog,
-    /// By role and database.
+    /// The latest lookups, by role and database.
     latest: RefCell<LruCache<(String, String), Rc<LatestLookup>>>,
     permits: Semaphore,
     /// The nodes whose last query timed out, and until when they are skipped even if they send heartbeats.
@@ -165,7 +165,7 @@ impl Roles {
         latest
     }
 
-    /// Fails with the local server's error if no node responds.
+    /// Queries the nodes for a role. Fails with the local server's error if no node responds.
     async fn query_nodes(
         &self,
         user: &str,

@@ -11,7 +11,7 @@ use crate::route::cluster::Cluster;
 use crate::servers::account::identity::{NodeRole, oid_in};
 use crate::servers::trusted_login::ROLE_SERVICE;
 
-/// Planning the lookup would take longer than executing it.
+/// The settings of the lookup session. Planning the lookup would take longer than executing it.
 const SESSION_SETTINGS: [(&str, &str); 3] =
     [("search_path", "pg_catalog"), ("plan_cache_mode", "force_generic_plan"), ("jit", "off")];
 
@@ -37,7 +37,7 @@ pub(crate) struct Role {
     /// The `synapsedb.commit_scope` that the role or the database sets.
     #[serde(default)]
     pub(crate) commit_scope: Option<String>,
-    /// The roles that it is a direct or indirect member of. Older agents omit this field and the following ones.
+    /// The roles that this role is a direct or indirect member of. Older agents omit this and the following fields.
     #[serde(default)]
     pub(crate) memberships: Option<Vec<String>>,
     /// The role's other attributes and its settings for all databases.
@@ -80,7 +80,8 @@ impl Role {
                 || self.role_digest == other.role_digest && self.memberships == other.memberships)
     }
 
-    /// The same for the role's privileges and settings in the database, if both nodes have the database.
+    /// Whether another node has the same privileges and settings for the role in the database, if both have the
+    /// database.
     pub(super) fn agrees_in_database(&self, other: &Self) -> bool {
         self.database_digest.is_none()
             || other.database_digest.is_none()

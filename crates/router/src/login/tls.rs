@@ -12,7 +12,7 @@ use crate::wire::event_loop::Tcp;
 use crate::wire::messages::Failure;
 use crate::wire::socket::Socket;
 
-/// The first byte of a TLS handshake; the first of a startup packet's length is zero.
+/// The first byte of a TLS handshake. A startup packet begins with a zero byte instead.
 const HANDSHAKE: u8 = 0x16;
 
 /// A client connection and the certificate that was presented to the client.

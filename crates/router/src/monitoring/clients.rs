@@ -33,7 +33,7 @@ pub struct ClientSession {
     pub is_waiting: bool,
     /// The node and the process ID of its server connection.
     pub backend: Option<(NodeId, u32)>,
-    /// How long ago it last requested a server connection.
+    /// How long ago the client last requested a server connection.
     pub checkout_age: Option<Duration>,
 }
 

@@ -9,11 +9,11 @@ use super::Handle;
 use crate::servers::workers::AdminCommand;
 use crate::wire::handover::{self, Clients};
 
-/// A transaction or login that takes longer counts as long-running.
+/// A transaction or login that takes longer than this counts as long-running.
 const SHORT: Duration = Duration::from_millis(100);
 /// How long to wait for a time without long-running transactions.
 const CALM_WITHIN: Duration = Duration::from_secs(10);
-/// How long the transactions that are then open may take. Delaying other clients is better than failing one.
+/// The timeout for the transactions still open after that wait. Delaying other clients is better than failing one.
 const ENDED_WITHIN: Duration = Duration::from_secs(10);
 const LOOKED_EVERY: Duration = Duration::from_millis(3);
 

@@ -181,7 +181,7 @@ impl Handle {
         self.overview.workers.order(&AdminCommand::Writing(node)).await
     }
 
-    /// The same for all endpoints.
+    /// The number of open transactions of all this agent's endpoints on a node.
     pub async fn working_at(&self, node: NodeId) -> u64 {
         self.overview.workers.order(&AdminCommand::Working(node)).await
     }

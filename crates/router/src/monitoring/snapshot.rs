@@ -60,20 +60,20 @@ pub(crate) struct SessionSnapshot {
     /// The key of its cancel requests.
     pub(crate) secret: [u8; 4],
     pub(crate) activity: Activity,
-    /// Whether a switchover waits for its transaction.
+    /// Whether a switchover waits for the session's transaction.
     pub(crate) is_writing: bool,
-    /// How long it has waited for a server connection.
+    /// How long the session has waited for a server connection.
     pub(crate) waited: Duration,
-    /// How long ago it requested a server connection.
+    /// How long ago the session requested a server connection.
     pub(crate) asked: Option<Duration>,
-    /// The number of its named prepared statements.
+    /// The number of the session's named prepared statements.
     pub(crate) prepared: usize,
     /// The session's server connection is not part of a pool.
     pub(crate) dedicated: bool,
     /// The session's server connection.
     pub(crate) server: Option<ServerSnapshot>,
     pub(crate) pin: Option<&'static str>,
-    /// Channels that it listens to through a shared listener.
+    /// The number of channels that the session listens on through a shared listener.
     pub(crate) channels: usize,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct ServerSnapshot {
     /// The process ID of its backend.
     pub(crate) pid: u32,
     pub(crate) since: SystemTime,
-    /// How long ago it was last released.
+    /// How long ago the connection was last released.
     pub(crate) used: Option<Duration>,
     pub(crate) prepared: usize,
 }

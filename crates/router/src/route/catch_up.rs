@@ -23,9 +23,9 @@ pub(crate) const WAITS_MAX: usize = 24;
 
 /// The nodes on which a transaction may begin.
 pub(crate) enum Placement {
-    /// At this node, or at any other that may be read from.
+    /// This node, or any other readable node.
     Preferred(Rc<Address>),
-    /// At this node only.
+    /// This node only.
     Only(Rc<Address>),
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn find(
     deadline: Instant,
 ) -> Result<Rc<Address>, RouteError> {
     let mut positions = routes.query_positions(reading).await;
-    // The previous node reports commits that it has not sent yet. If it then fails, no other node can reach them.
+    // The previous node also reports commits that it has not sent yet. If it fails, no other node can apply them.
     if let Some(home) = reading.home.filter(|home| positions.get(home).is_some_and(Result::is_ok)) {
         tokio::select! {
             biased;

@@ -32,9 +32,9 @@ pub enum RouteError {
     NoneReady(Vec<(NodeId, ExclusionReason)>),
     /// The session requires this specific node, which is not usable for reads.
     NotReadable(NodeId),
-    /// The same for the node that holds the replication slots.
+    /// The node that holds the replication slots is not usable for reads.
     SlotNodeUnavailable(NodeId),
-    /// No ready node has reached the session's token; each is listed with what it lacks.
+    /// No ready node has reached the session's token; each node is listed with the changes that it lacks.
     Stale(String, Vec<(NodeId, String)>),
     /// These members did not report their acknowledged positions; each is listed with the reason.
     PositionsUnknown(Vec<(NodeId, PollError)>),
@@ -44,7 +44,7 @@ pub enum RouteError {
     NoLease(NodeId),
     /// The only nodes that could serve the database lack part of a transaction.
     Incomplete {
-        /// One of them, the primary if possible.
+        /// One of those nodes, the primary if possible.
         node: NodeId,
         /// The name of the database.
         database: String,
@@ -62,7 +62,7 @@ pub enum RouteError {
 /// Why a member is excluded from reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExclusionReason {
-    /// Gossip has not seen it yet.
+    /// Gossip has not seen the member yet.
     Unseen,
     /// The member does not respond to heartbeats.
     Suspect,
@@ -74,7 +74,7 @@ pub enum ExclusionReason {
     ServerNotReady,
     /// The member has not reported its server address.
     NoAddress,
-    /// An operator has fenced it.
+    /// An operator has fenced the member.
     Fenced,
 }
 

@@ -68,11 +68,11 @@ pub(crate) struct Cluster {
     pub(crate) maintenance: Option<Arc<dyn MaintenanceService>>,
     pub(crate) databases: Option<Arc<dyn DatabaseService>>,
     pub(crate) shards: Option<Arc<dyn ShardService>>,
-    /// This agent is stopping: no new session.
+    /// Triggered when this agent is stopping and accepts no new sessions.
     pub(crate) draining: CancellationToken,
     /// Active during a switchover.
     pub(crate) write_pause: WritePause,
-    /// Holds transactions before they depend on the shard map, during a move of shards.
+    /// Active during a shard move. Holds back transactions that are about to depend on the shard map.
     pub(crate) shard_pause: WritePause,
     pub(crate) permit: Permit,
     pub(crate) postgres: Option<postgres::Handle>,

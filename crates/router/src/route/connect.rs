@@ -75,7 +75,7 @@ pub(crate) async fn reach<T>(
             Ok(address) => {
                 let node = address.node;
                 match attempt(address).await {
-                    // The primary may have changed while we waited: then this node must not take the write.
+                    // The primary may have changed during the wait, in which case this node must not accept the write.
                     Ok(reached) if routes.may_serve(endpoint, node, reading) => return Ok(reached),
                     Ok(_) => continue,
                     Err(CheckoutError::Timeout { waited, size }) => {

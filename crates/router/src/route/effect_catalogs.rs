@@ -20,7 +20,7 @@ use crate::servers::connection::{Connection, QueryError, Rejection};
 /// How long after its last login the catalogs of a database without sessions are retained.
 const RETENTION: Duration = Duration::from_secs(600);
 const LOCK_NOT_AVAILABLE: &str = "55P03";
-/// How long a validation that the server has rejected is not repeated.
+/// How long to wait before repeating a validation that the server has rejected.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The maximum number of names that are known not to be in a catalog.
 const ABSENT_MAX: usize = 10_000;
@@ -44,7 +44,7 @@ pub(crate) struct NodeCatalog {
     fingerprint: tokio::sync::Mutex<Option<String>>,
     /// When a validation last timed out. Otherwise, each session would wait for the same lock in turn.
     timed_out: Mutex<Option<Instant>>,
-    /// Names that only look like those of functions or permanent tables.
+    /// Names that look like functions or permanent tables, but are known not to be in the catalog.
     absent: Mutex<HashSet<Arc<str>>>,
     analyzer: Arc<Mutex<Analyzer>>,
 }

@@ -11,9 +11,9 @@ use super::cluster::Cluster;
 /// The nodes that are excluded from reads, each with its lag in milliseconds.
 #[derive(Default)]
 pub(super) struct LaggingNodes {
-    /// For the main database, local databases, and suspended databases in which no node is stale.
+    /// The lagging nodes for the main database, local databases, and suspended databases in which no node is stale.
     main: Vec<(NodeId, u64)>,
-    /// For the other databases in which the result differs. Normally empty, so that a lookup is free.
+    /// The lagging nodes for other databases, where they differ from `main`. Normally empty, so that a lookup is free.
     additional: BTreeMap<String, Vec<(NodeId, u64)>>,
 }
 

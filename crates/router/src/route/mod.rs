@@ -52,10 +52,10 @@ pub(crate) struct Routes {
     pub(crate) servers: Rc<Servers>,
     pub(crate) cluster: Arc<Cluster>,
     table: RefCell<RoutingTable>,
-    /// This worker's sessions by the node that is their home.
+    /// The number of this worker's sessions, by home node.
     homed: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
     pollers: PositionPollers,
-    /// For sessions that wait at other nodes.
+    /// Limits the number of sessions that wait for other nodes to catch up.
     waits: Semaphore,
     /// When a read last went to another zone because the local zone had not caught up.
     left_zone_at: Cell<Option<Instant>>,
@@ -230,7 +230,7 @@ impl Routes {
         }
     }
 
-    /// The number of this worker's sessions whose home a node is.
+    /// The number of this worker's sessions that have this node as their home node.
     pub(crate) fn homed(&self, node: NodeId) -> Rc<Cell<u64>> {
         Rc::clone(self.homed.borrow_mut().entry(node).or_default())
     }

@@ -13,7 +13,7 @@ const OWNERS: u16 = 1 << 15;
 /// Any node, without expiry.
 const UNLIMITED: u64 = u64::MAX;
 
-/// Shared by the workers of an agent. It expires by the clock, even while the rest of the agent is stalled.
+/// The write permit that an agent's workers share. It expires by the clock, even while the agent is stalled.
 #[derive(Clone, Debug, Default)]
 pub struct Permit {
     packed: Arc<AtomicU64>,
@@ -43,12 +43,14 @@ impl Permit {
         packed as u16 & OWNERS != 0 && Self::now_ms() < packed >> NODE_BITS
     }
 
-    /// Precedes a permit if another node may have been the primary since the previous one.
+    /// Starts a new generation. Called before granting a permit if another node may have been the primary since the
+    /// previous permit.
     pub fn begin_generation(&self) {
         self.generation.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// A transaction of an earlier generation may have been discarded, even if its node is the primary again.
+    /// The current generation. A transaction of an earlier generation may have been discarded, even if its node is the
+    /// primary again.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -80,7 +82,7 @@ impl Permit {
         self.packed.store(0, Ordering::Release);
     }
 
-    /// Changes when waiting writes may be able to continue.
+    /// Returns a receiver that is notified when waiting writes may be able to continue.
     pub fn watch(&self) -> watch::Receiver<()> {
         self.begun.subscribe()
     }

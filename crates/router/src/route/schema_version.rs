@@ -57,9 +57,9 @@ pub(crate) struct SchemaVersion {
 }
 
 impl SchemaVersion {
-    /// Changes with any DDL, and with every call while this router's promise lasts.
+    /// The version of relations. It changes with any DDL, and with every call while this router's promise lasts.
     pub(crate) fn relations(&self) -> u64 {
-        // In this order: a caller that sees the version after a promise also sees the promise.
+        // The order matters: a caller that sees the version after a promise also sees the promise.
         let version = self.relations.load(Ordering::Acquire);
         let until_ms = self.promised_until_ms.load(Ordering::Acquire);
         if until_ms == 0 {
@@ -81,7 +81,7 @@ impl SchemaVersion {
         self.advance(SchemaChange::Relations);
     }
 
-    /// Changes with routines and the objects that call them.
+    /// The version of routines. It changes when a routine, or an object that calls one, changes.
     pub(crate) fn routines(&self) -> u64 {
         self.routines.load(Ordering::Acquire)
     }

@@ -47,7 +47,7 @@ async fn query_node(cluster: &Cluster, server: &Connection) -> Result<bool> {
     }
 }
 
-/// Uses a new connection, which a server refuses during its shutdown.
+/// Queries the server on a new connection, which a server refuses during its shutdown.
 async fn query(control: &synapsedb_pg::Config, pid: u32, age: Duration) -> Result<bool> {
     let started = Instant::now();
     let client = client::connect(control).await?;

@@ -17,7 +17,7 @@ pub(crate) struct ReadState {
     /// The database to which the positions refer.
     pub(crate) database: String,
     pub(crate) consistency: Consistency,
-    /// The node of its last transaction, on which it has seen all its data.
+    /// The node of the session's last transaction, on which the session has seen all its data.
     pub(crate) home: Option<NodeId>,
     /// The position of each origin that the session must see.
     pub(crate) token: VersionVector,

@@ -34,7 +34,7 @@ pub(crate) enum PollError {
     Request(String),
 }
 
-/// The members that may acknowledge writes, and those that may have until now.
+/// The members that may acknowledge writes now, or may have acknowledged writes until now.
 pub(crate) fn writers(state: &ClusterState) -> Vec<NodeId> {
     let may_write = |status: MemberStatus| match status {
         MemberStatus::Active | MemberStatus::Leaving => true,

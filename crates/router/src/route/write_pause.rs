@@ -7,7 +7,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-/// Shared by the workers of an agent. The holder may fail before it resumes writes, so every pause has a timeout.
+/// A pause that an agent's workers share. Every pause has a timeout, because its holder may fail before resuming
+/// writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WritePause {
     /// The number of the active pause; 0 for none.
@@ -60,7 +61,7 @@ impl WritePause {
         }
     }
 
-    /// Notified when writes resume, from the time at which it is polled or enabled.
+    /// Returns a future that completes when writes resume after it was first polled or enabled.
     pub(crate) fn over(&self) -> Notified<'_> {
         self.over.notified()
     }

@@ -168,7 +168,7 @@ impl Account {
         self.held.get()
     }
 
-    /// An operator pauses or resumes the database.
+    /// Pauses or resumes the database on an operator's command.
     pub(crate) fn hold(&self, held: bool) {
         if self.held.replace(held) && !held {
             self.resumed.notify_waiters();
@@ -196,7 +196,7 @@ impl Account {
         (begun.elapsed(), self.totals().since(before))
     }
 
-    /// A period has ended.
+    /// Starts the next statistics period.
     pub(crate) fn next_period(&self) {
         let [_, last] = self.periods.get();
         self.periods.set([last, (Instant::now(), self.totals())]);
@@ -255,7 +255,7 @@ impl Account {
         }
     }
 
-    /// Records what a new session on `node` begins with, and retires the connections that may have begun otherwise.
+    /// Records the initial state of new sessions on `node`, and retires connections that may have started with another.
     pub(crate) fn begins_with(&self, node: NodeId, state: String) {
         if self.initial_states.borrow().get(&node) == Some(&state) {
             return;

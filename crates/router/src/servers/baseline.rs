@@ -54,7 +54,7 @@ impl Packet {
     }
 
     /// Whether a connection that was opened with this packet can serve a client. RESET restores the values of the
-    /// connection's packet, so that must contain nothing of another client.
+    /// connection's packet, so the packet must contain no values of another client.
     pub(super) fn serves(&self, client: &Self) -> bool {
         self.is_like(client)
             && (self.application.is_none() || self.application == client.application)

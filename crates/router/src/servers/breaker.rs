@@ -54,7 +54,7 @@ impl Breakers {
         }
     }
 
-    /// The node could not be reached.
+    /// Records that the node could not be reached.
     pub(crate) fn failed(&mut self, node: NodeId, now: Instant, rest: Duration) {
         let open = self.open.entry(node).or_insert(OpenBreaker { failures: 0, until: now });
         let factor = 1_u32.checked_shl(open.failures).unwrap_or(REST_MAX_FACTOR);
@@ -62,7 +62,7 @@ impl Breakers {
         open.until = now + rest * factor.min(REST_MAX_FACTOR);
     }
 
-    /// The node was reached.
+    /// Records that the node was reached.
     pub(crate) fn reached(&mut self, node: NodeId) {
         self.open.remove(&node);
     }

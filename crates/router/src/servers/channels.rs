@@ -15,7 +15,7 @@ pub(crate) type Token = u64;
 struct Member {
     /// The client's channels; those that wait for a token are not delivered yet.
     channels: BTreeMap<String, Option<Token>>,
-    /// At this token its delivery ends.
+    /// The token at which delivery to the client ends.
     until: Option<Token>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) enum TokenEffect<K> {
     Ended(K),
 }
 
-/// The members of one shared connection, and what it has to listen to for them.
+/// The members of one shared connection, and the channels that the connection must listen on for them.
 #[derive(Debug)]
 pub(crate) struct Registry<K> {
     members: HashMap<K, Member>,
@@ -78,14 +78,14 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         }
     }
 
-    /// Ends a client's delivery at this token; `None` cancels that.
+    /// Ends delivery to a client at this token; `None` cancels a scheduled end.
     pub(crate) fn end_at(&mut self, member: K, until: Option<Token>) {
         if let Some(member) = self.members.get_mut(&member) {
             member.until = until;
         }
     }
 
-    /// The connection has read a token.
+    /// Records that the connection has read a token, and returns the token's effect.
     pub(crate) fn token(&mut self, token: Token) -> Option<TokenEffect<K>> {
         let ends = |member: &Member| member.until == Some(token);
         if let Some(ended) = self.members.iter().find(|(_, member)| ends(member)) {
@@ -115,7 +115,7 @@ impl<K: Copy + Ord + std::hash::Hash> Registry<K> {
         member.and_then(|member| member.channels.get(channel)).is_some_and(Option::is_none)
     }
 
-    /// Up to this many channels that the connection must LISTEN to, and may UNLISTEN.
+    /// The channels that the connection must LISTEN on, and those that it may UNLISTEN, limited to `max`.
     pub(crate) fn difference(&self, max: usize) -> (Vec<String>, Vec<String>) {
         let begins = self.by_channel.keys().filter(|channel| !self.listened.contains(*channel));
         let ends = self.listened.iter().filter(|channel| !self.by_channel.contains_key(*channel));

@@ -54,7 +54,7 @@ pub(crate) struct Connection {
     pub(crate) initial_role: Option<String>,
     /// An event trigger may have created state at login, which a reset would remove.
     pub(super) has_login_trigger: bool,
-    /// The settings of its role and database when it was opened, if they are known.
+    /// The role and database settings at the time the connection was opened, if they are known.
     pub(crate) defaults: Option<Rc<Settings>>,
     /// The settings from its startup packet, which RESET restores.
     pub(crate) startup: Rc<Settings>,
@@ -66,7 +66,7 @@ pub(crate) struct Connection {
     pub(crate) guarded: bool,
     /// The parameters that the server has reported (ParameterStatus).
     pub(crate) reported: Rc<Settings>,
-    /// The values that it reported when it was opened, which RESET restores.
+    /// The values that the server reported when the connection was opened, which RESET restores.
     pub(crate) reported_first: Rc<Settings>,
     pub(crate) prepared: PreparedStatements,
     /// The owner of its unnamed statement (the client's number and its count of unnamed statements), and the request
@@ -77,7 +77,7 @@ pub(crate) struct Connection {
     /// The connection's session has opened an endpoint bracket in the WAL, which the router must close.
     pub(crate) is_bracketed: bool,
     pub(crate) routine_plans: RoutinePlans,
-    /// Whether `synapsedb.commit_scope` was other than `local` when it was opened, from whatever source.
+    /// Whether `synapsedb.commit_scope`, from any source, was other than `local` when the connection was opened.
     pub(crate) starts_global: bool,
     /// The connection's initial `default_transaction_isolation` is `serializable`.
     pub(crate) starts_serializable: bool,
@@ -95,7 +95,7 @@ pub(crate) struct Connection {
     pub(crate) residue: Option<Residue>,
     /// Counts the connection in its pool, if it has one.
     pub(crate) slot: Option<Rc<Slot>>,
-    /// As in the last ReadyForQuery.
+    /// The transaction status of the last ReadyForQuery.
     pub(crate) status: u8,
     /// Received bytes of an incomplete message.
     pub(crate) inbox: Vec<u8>,
@@ -105,10 +105,10 @@ pub(crate) struct Connection {
     pub(crate) passing: usize,
     /// Notifications that arrived during one of the router's own queries.
     pub(crate) heard: Vec<Bytes>,
-    /// The ErrorResponse with which it ends the session.
+    /// The ErrorResponse with which the server ended the session.
     pub(crate) fatal: Option<Bytes>,
     pub(crate) opened: Instant,
-    /// When it was last released.
+    /// When the connection was last released.
     pub(crate) used: Instant,
     /// One of the router's own queries was abandoned, and its response must not reach a client.
     pub(super) is_cut: bool,
@@ -181,7 +181,7 @@ impl Connection {
         result
     }
 
-    /// Runs an exchange of the router's own, and cuts the connection if the node fails before it has responded.
+    /// Runs one of the router's own requests, and breaks the connection if the node fails before responding.
     pub(crate) async fn unless_failed<T>(
         &mut self,
         exchange: impl AsyncFnOnce(&mut Self) -> T,
@@ -544,8 +544,8 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
     }
 }
 
-/// The server reports that it is not the peer of the router's TLS connection. Its message would confuse a client whose
-/// own TLS is correct.
+/// The error for a server that reports that it is not the peer of the router's TLS connection. The server's own message
+/// would confuse a client whose TLS setup is correct.
 fn not_the_server(address: &Address, body: &[u8]) -> Option<ConnectError> {
     (messages::error_field(body, b'C') == Some("28000")).then(|| {
         let text = messages::error_field(body, b'M').unwrap_or_default();

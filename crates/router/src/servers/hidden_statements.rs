@@ -55,7 +55,7 @@ impl Connection {
             put_message(request, b'C', &[b"S", NAME, b"\0"]);
         };
         for sql in statements {
-            // An earlier error may have left them open.
+            // An earlier error may have left the statement and the portal open.
             close(&mut request);
             put_message(&mut request, b'P', &[NAME, b"\0", sql.as_bytes(), b"\0\0\0"]);
             put_message(&mut request, b'B', &[NAME, b"\0", NAME, &[0; 7]]);
@@ -71,7 +71,7 @@ impl Connection {
         .await?
     }
 
-    /// Reads up to ReadyForQuery, or up to the last of so many CloseComplete messages.
+    /// Reads up to ReadyForQuery, or until the given number of CloseComplete messages has arrived.
     async fn read_responses(
         &mut self,
         mut closes: Option<usize>,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::workers::AdminCommand;
 
-/// One worker's copy of the paused and disabled databases. All workers of an agent have the same.
+/// One worker's copy of the paused and disabled databases. All workers of an agent have identical copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Holds {
     all: bool,

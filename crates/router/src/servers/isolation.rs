@@ -18,7 +18,7 @@ use super::settings::{Settings, without_application};
 pub(crate) enum Leftover {
     #[default]
     None,
-    /// A reset removes it.
+    /// A reset removes the state.
     Resettable,
     /// The state can include a random seed, which the reset must replace too.
     Seed,
@@ -46,7 +46,7 @@ pub(crate) struct Usage {
 /// The custom parameters that may exist on a client's connection.
 #[derive(Clone)]
 pub(crate) enum Tolerance {
-    /// The request cannot read them.
+    /// Any custom parameters, because the request cannot read them.
     Any,
     Only(Rc<Names>),
 }
@@ -68,14 +68,14 @@ impl Usage {
         self.leftover = self.leftover.max(leftover);
     }
 
-    /// The settings may no longer be those under which plans were cached.
+    /// Records that the settings may differ from those under which plans were cached.
     pub(crate) fn note_changed_settings(&mut self) {
         self.has_changed_settings = true;
         self.note(Leftover::Resettable);
     }
 
-    /// A session's first temporary object invalidates its plans only by creating the temporary schema, which an earlier
-    /// client may have done.
+    /// Records the creation of a temporary object. A session's first temporary object invalidates its plans only by
+    /// creating the temporary schema, which an earlier client may already have created.
     pub(crate) fn note_temporary_object(&mut self) {
         self.has_inherited_plans |=
             !std::mem::replace(&mut self.has_temporary_objects, true) && !self.is_unused();

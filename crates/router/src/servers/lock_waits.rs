@@ -14,7 +14,7 @@ use super::baseline::Baseline;
 use super::connection;
 use super::dial::Address;
 
-/// Shorter waits are ordinary contention, which more connections would only increase.
+/// The minimum duration of a lock wait. Shorter waits are ordinary contention, which more connections would increase.
 pub(super) const WAIT_MIN: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY: &str =

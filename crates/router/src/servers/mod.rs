@@ -231,7 +231,7 @@ impl Servers {
         self.workers.outages.reached(node);
     }
 
-    /// Only an unreachable server opens the breaker. A server that refuses a connection is running.
+    /// Records a failed attempt. Only an unreachable server opens the breaker; a server that refuses is running.
     pub(crate) fn failed_to_reach(&self, node: NodeId, error: &ConnectError) {
         self.metrics.connect_failure(node.get());
         tracing::debug!(%node, "could not open a server connection: {error}");

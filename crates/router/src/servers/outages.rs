@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use synapsedb_core::ids::NodeId;
 
-/// All attempts must have failed for this long.
+/// How long all attempts must have failed before an outage is reported.
 const LASTS: Duration = Duration::from_millis(500);
-/// Older failures are ignored.
+/// Failures older than this are ignored.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 /// For each node, the first and the last of the attempts that have failed in a row.

@@ -85,7 +85,7 @@ pub(crate) struct PendingResponses {
     due: VecDeque<PendingResponse>,
     /// The number of entries of `due` that prepare the unnamed statement.
     unnamed: usize,
-    /// Requests whose end was sent.
+    /// The number of requests that have been sent completely.
     request: u64,
     /// Entries of `due` that end with ReadyForQuery.
     cycles: usize,
@@ -135,7 +135,7 @@ impl PendingResponses {
         self.holds_client
     }
 
-    /// Whether the wait of the client's request has just ended.
+    /// Whether the client's held request may now continue. Returns true only once per hold.
     pub(crate) fn releases_client(&mut self) -> bool {
         self.holds_client && self.is_drained() && std::mem::take(&mut self.holds_client)
     }
@@ -206,7 +206,7 @@ impl PendingResponses {
         self.request += 1;
     }
 
-    /// Whether the server responds to such a Query.
+    /// Whether the server is currently responding to a prelude, the router's own Query.
     pub(crate) fn is_prelude(&self) -> bool {
         self.due.front() == Some(&PendingResponse::Prelude)
     }

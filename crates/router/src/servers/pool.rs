@@ -26,7 +26,7 @@ use super::slots::Slots;
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a pool stays below its size after the server has refused a connection.
 const BACKOFF: Duration = Duration::from_secs(1);
-/// How often each connection may go to a later client before one is replaced for the first.
+/// How often each connection may go to a later client before a connection is replaced for the first waiting client.
 const OVERTAKES_MAX: usize = 2;
 /// The longest interval between checks for lock waits, which become rarer while they find none.
 const LOCK_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ pub(crate) struct Counts {
     pub(crate) waiting: usize,
 }
 
-/// Connections of one kind.
+/// The server connections for one role, database and node.
 pub(crate) struct Pool {
     servers: Weak<Servers>,
     account: Weak<Account>,
@@ -78,7 +78,7 @@ pub(crate) struct Pool {
 /// The reason for opening a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// A client waits for one.
+    /// A client is waiting for the connection.
     Waited,
     /// In advance, for future clients.
     Ahead,
@@ -160,7 +160,7 @@ impl Pool {
         }
     }
 
-    /// A pinned session keeps the connection, which therefore no longer counts toward the pool's size.
+    /// Excludes a connection that a pinned session keeps from the pool's size.
     pub(crate) fn exempt(self: &Rc<Self>, server: &Connection) {
         if let Some(slot) = &server.slot {
             self.slots.exempt(slot);
@@ -262,7 +262,8 @@ impl Pool {
         let pool = Rc::clone(self);
         servers.events.spawn(async move {
             let timeouts = async {
-                // Clients with a short timeout leave before the check for lock waits that their retries need.
+                // Keep watching after clients with a short timeout have left: their retries need the check for lock
+                // waits.
                 let mut until = Instant::now();
                 while !pool.waiting.is_empty() || Instant::now() < until {
                     tokio::time::sleep(WATCH_INTERVAL).await;
@@ -361,7 +362,8 @@ impl Pool {
         }
     }
 
-    /// Replacing a connection is expensive, so a client that can use it may overtake those that cannot.
+    /// Assigns idle connections. Replacing one is expensive, so a client that can use it may overtake those that
+    /// cannot.
     fn assign_idle(&self) {
         let (mut position, mut passed) = (0, None::<Rc<Waiter>>);
         let mut connecting = self.connecting.borrow().clone();

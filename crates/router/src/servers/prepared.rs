@@ -41,7 +41,7 @@ pub(crate) enum PrepareAction {
 }
 
 impl PreparedStatements {
-    /// A request uses a statement.
+    /// Returns the messages that must be sent before a request can use a statement.
     pub(crate) fn need(&mut self, id: StatementId, request: u64) -> PrepareAction {
         self.clock += 1;
         match self.known.get_mut(&id) {
@@ -72,7 +72,8 @@ impl PreparedStatements {
         known.due += messages;
     }
 
-    /// If there will be more than `max` statements, the least recently used one, which the request then drops.
+    /// Returns the least recently used statement if there will be more than `max`. The request then drops that
+    /// statement.
     pub(crate) fn evict(&mut self, max: usize, request: u64) -> Option<StatementId> {
         if self.count <= max.max(1) {
             return None;
@@ -83,7 +84,7 @@ impl PreparedStatements {
         Some(id)
     }
 
-    /// A request closes a statement.
+    /// Records that a request closes a statement.
     pub(crate) fn close(&mut self, id: StatementId, request: u64) {
         let Some(known) = self.known.get_mut(&id) else { return };
         self.count -= usize::from(known.will_be);

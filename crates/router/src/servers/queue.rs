@@ -13,7 +13,7 @@ use super::pool::CheckoutError;
 /// The checkout result that a waiting client receives from the pool.
 pub(crate) type Grant = Result<Box<Connection>, CheckoutError>;
 
-/// A client that waits.
+/// A client that is waiting for a connection.
 pub(crate) struct Waiter {
     pub(crate) claim: Claim,
     pub(crate) since: Instant,

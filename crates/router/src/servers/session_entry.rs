@@ -1,4 +1,4 @@
-//! A client session as the rest of its worker sees it: its identity, its activity, and requests to end it.
+//! The part of a client session that its worker can access: its identity, its activity, and requests to end it.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
@@ -20,13 +20,13 @@ use crate::wire::messages::Failure;
 /// Why a session is requested to end or to release its server connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EndRequest {
-    /// The primary is another node now, or none: the transaction on the old one must end.
+    /// The primary has changed, or there is none, so the transaction on the former primary must end.
     PrimaryChanged(Option<NodeId>),
-    /// The node from which it reads has become suspect, or is about to commit only part of a transaction.
+    /// The node from which the session reads has become suspect, or is about to commit only part of a transaction.
     Unsound,
-    /// The agent stops.
+    /// The agent is stopping.
     Draining,
-    /// An operator has ended it.
+    /// An operator has ended the session.
     Killed,
     /// The session's notifications can no longer be delivered.
     Deaf,
@@ -54,7 +54,7 @@ impl Termination {
     }
 }
 
-/// The agent is stopping.
+/// The error for a client whose agent is stopping.
 pub(crate) fn draining() -> Failure {
     Failure {
         sqlstate: "57P01",
@@ -63,7 +63,7 @@ pub(crate) fn draining() -> Failure {
     }
 }
 
-/// An operator has ended the session.
+/// The error for a session that an operator has ended.
 pub(crate) fn killed() -> Failure {
     Failure {
         sqlstate: "57P01",
@@ -72,7 +72,7 @@ pub(crate) fn killed() -> Failure {
     }
 }
 
-/// The client has canceled a request that no server has received.
+/// The error for a request that the client canceled before any server received it.
 pub(crate) fn canceled() -> Failure {
     Failure::new(
         "57014",
@@ -81,7 +81,7 @@ pub(crate) fn canceled() -> Failure {
     )
 }
 
-/// A session that cannot move must end.
+/// The error for a session that must end because it cannot move after a change of primary.
 pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
     let message = match primary {
         Some(primary) => {
@@ -147,33 +147,33 @@ pub(crate) struct SessionEntry {
     pub(crate) secret: [u8; 4],
     pub(crate) activity: Cell<Activity>,
     pub(crate) route: Cell<Route>,
-    /// The server connection it has, for cancel requests.
+    /// The cancel key of the session's current server connection.
     pub(crate) current: RefCell<Option<Rc<CancelKey>>>,
     /// The BackendKeyData body that the client knows, if its dedicated connection has been replaced.
     pub(crate) former_key: OnceCell<bytes::Bytes>,
-    /// Why it keeps its server connection between transactions.
+    /// Why the session keeps its server connection between transactions.
     pub(crate) pin: Cell<Option<&'static str>>,
     /// The session's server connection is dedicated, and not part of a pool.
     pub(crate) dedicated: Cell<bool>,
-    /// When it last requested a server connection.
+    /// When the session last requested a server connection.
     pub(crate) asked: Cell<Option<Instant>>,
-    /// Since when it waits, with its server connection, for the primary's lease.
+    /// When the session, holding a server connection, began to wait for the primary's lease.
     pub(crate) stalled: Cell<Option<Instant>>,
-    /// The agent stops: its next transaction is its last.
+    /// The agent is stopping, so the session's next transaction is its last.
     pub(crate) is_leaving: Cell<bool>,
     /// The agent is being replaced. The session moves to the next agent when its transaction has ended.
     pub(crate) is_moving: Cell<bool>,
-    /// The number of its named prepared statements.
+    /// The number of the session's named prepared statements.
     pub(crate) prepared: Cell<usize>,
     /// The session's subscription to shared listeners, if it has ever listened.
     pub(crate) subscriber: OnceCell<Rc<Subscriber>>,
-    /// Cancels its global commit or its wait for the catalog of effects, while one is in progress.
+    /// Cancels the session's global commit or its wait for the catalog of effects, while either is in progress.
     pub(crate) commit: RefCell<Option<CancellationToken>>,
     /// The session's transaction has specified a shard key, locked rows, or started a global commit.
     pub(crate) uses_shard_map: Cell<bool>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
-    /// A cancel request has arrived since it began to wait for a server connection.
+    /// A cancel request has arrived since the session began to wait for a server connection.
     is_canceled: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
@@ -204,7 +204,8 @@ impl SessionEntry {
         }
     }
 
-    /// Notifies the session. A request to terminate it takes precedence over one to end its transaction.
+    /// Requests the session to end. A request to terminate the session takes precedence over one to end its
+    /// transaction.
     pub(crate) fn tell(&self, end: EndRequest) {
         match self.end.get() {
             Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
@@ -255,7 +256,7 @@ impl SessionEntry {
             && self.client.database != CONSOLE_DATABASE
     }
 
-    /// The node of the server connection that it has.
+    /// The node of the session's current server connection.
     pub(crate) fn node(&self) -> Option<NodeId> {
         self.current.borrow().as_ref().map(|key| key.address.node)
     }
@@ -274,7 +275,7 @@ impl SessionEntry {
             && self.node() == Some(node)
     }
 
-    /// Whether a move of shards could make its transaction fail.
+    /// Whether a shard move could make the session's transaction fail.
     pub(crate) fn blocks_move(&self, map: &ShardMap) -> bool {
         self.node().is_some_and(|node| {
             self.uses_shard_map.get() || map.is_owner(node) && self.is_writing_at(node)
@@ -301,20 +302,20 @@ impl SessionEntry {
         }
     }
 
-    /// The pending request to the session, which is woken when another arrives.
+    /// Returns the pending end request, and arranges for the session to be woken when another request arrives.
     pub(crate) fn told(&self, cx: &mut Context<'_>) -> Option<EndRequest> {
         self.register(cx);
         self.end.get().or(self.missed.get().then_some(EndRequest::Missed))
     }
 
-    /// The session has released the old primary.
+    /// Clears a request to leave a node, after the session has released its connection to that node.
     pub(crate) fn settled(&self) {
         if let Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) = self.end.get() {
             self.end.set(None);
         }
     }
 
-    /// How long it has waited for a server connection.
+    /// How long the session has waited for a server connection.
     pub(crate) fn waited(&self) -> Duration {
         match (self.activity.get(), self.asked.get()) {
             (Activity::Waiting, Some(asked)) => asked.elapsed(),

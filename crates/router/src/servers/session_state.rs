@@ -37,12 +37,12 @@ pub(crate) struct SessionState {
     pub(crate) session: Settings,
     /// Why the connection is pinned to its client.
     pub(crate) pin: Option<&'static str>,
-    /// The channels that it listens on.
+    /// The channels that the session listens on.
     pub(crate) channels: BTreeSet<String>,
 }
 
 impl SessionState {
-    /// The settings that the client wants on another connection: those it began with, and what it has set since.
+    /// The settings that the client needs on another connection: its initial settings and those that it has set since.
     pub(crate) fn wanted(&self, began: &Settings) -> Settings {
         let mut wanted = began.clone();
         wanted.extend(self.session.iter().map(|(name, value)| (name.clone(), value.clone())));
@@ -140,7 +140,8 @@ fn state_query(server: &Connection, user: &str, names: &BTreeSet<String>) -> Str
     sql
 }
 
-/// The condition that `pg_settings` lacks a parameter. Only that view shows whether a session has set an extension's.
+/// The SQL condition that `pg_settings` lacks a parameter. Only that view shows whether a session has set an
+/// extension's parameter.
 pub(super) fn is_unlisted(name: &str) -> String {
     let flags = format!("pg_catalog.pg_settings_get_flags({})", quote::literal(name));
     format!("('NO_SHOW_ALL' operator(pg_catalog.=) any ({flags})) is not false")

@@ -58,7 +58,7 @@ pub(crate) fn without_application(settings: &Settings) -> impl Iterator<Item = (
     settings.iter().filter(|(name, _)| *name != APPLICATION)
 }
 
-/// The statements that turn a connection with `applied` into one with `wanted`; empty when it has them.
+/// The statements that change a connection's settings from `applied` to `wanted`; empty if they already match.
 pub(crate) fn difference(applied: &Settings, wanted: &Settings) -> String {
     let mut sql = String::new();
     let changed = |name: &str| applied.get(name) != wanted.get(name);

@@ -24,12 +24,12 @@ use crate::wire::messages;
 
 /// The number of channels per statement. The statement must fit into the socket buffer, or both sides could block.
 const STEP_MAX: usize = 100;
-/// The longest message that a listener is sent; a notification has less than 8,000 bytes.
+/// The maximum length of a message from the server; a notification has fewer than 8,000 bytes.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
 /// A command for the task of a shared listener.
 enum ListenerCommand {
-    /// Make the server session listen on the registry's channels, and respond when it does.
+    /// Makes the server session listen on the registry's channels, and responds when that is done.
     Follow(oneshot::Sender<()>),
 }
 
@@ -42,10 +42,10 @@ pub(crate) enum SubscribeError {
     Lost,
 }
 
-/// A shared listener, as its clients see it; its connection ends with it.
+/// The clients' handle to a shared listener. Dropping the listener closes its connection.
 pub(crate) struct SharedListener {
     key: Rc<CancelKey>,
-    /// The channel of its tokens, which no other listener has.
+    /// The channel for this listener's tokens, which no other listener uses.
     pub(crate) post: String,
     /// The `client_encoding` of its notifications.
     pub(crate) encoding: Option<String>,
@@ -120,7 +120,7 @@ impl SharedListener {
         self.registry.borrow().is_empty()
     }
 
-    /// The numbers of its clients and their channels.
+    /// The number of clients and the number of channels.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.subscribers.borrow().len(), self.registry.borrow().channels())
     }
@@ -131,7 +131,7 @@ impl SharedListener {
         self.tokens.get()
     }
 
-    /// Statements that put a token into the queue, on a connection that listens to these channels from then on.
+    /// The statements that put a token into the queue and make a connection listen on these channels from then on.
     pub(crate) fn handover(&self, token: Token, channels: &BTreeSet<String>) -> String {
         let post = quote::ident(&self.post);
         let mut listens = format!("listen {post};\n");
@@ -196,7 +196,7 @@ impl SharedListener {
         end
     }
 
-    /// The token will not come.
+    /// Cancels the end of a client's delivery, because the token will not arrive.
     pub(crate) fn end_not_at(&self, member: u32, token: Token) {
         self.registry.borrow_mut().end_at(member, None);
         self.ends.borrow_mut().remove(&token);
@@ -216,7 +216,7 @@ impl SharedListener {
         self.registry.borrow().delivers(member, channel)
     }
 
-    /// A notification has arrived.
+    /// Handles a notification from the server.
     fn heard(&self, body: &[u8]) {
         let Some((_, channel, payload)) = channels::parse(body) else { return };
         if channel == self.post {
@@ -250,7 +250,7 @@ impl SharedListener {
         }
     }
 
-    /// The connection was lost, so subscribers may have missed notifications.
+    /// Handles the loss of the connection, after which subscribers may have missed notifications.
     fn is_gone(&self, why: &str) {
         self.lost.set(true);
         tracing::warn!(node = %self.node(), "router: a shared LISTEN connection was lost: {why}");

@@ -18,7 +18,7 @@ const PART_BYTES: usize = 64 * 1024;
 pub(crate) struct Subscriber {
     entry: Weak<SessionEntry>,
     pid: u32,
-    /// The listener that has its channels; `None` if they are on its own server connection, or there are none.
+    /// The listener for the client's channels; `None` if the client has none, or they are on its own server connection.
     listener: RefCell<Option<Rc<SharedListener>>>,
     /// The undelivered notifications.
     mail: RefCell<VecDeque<Rc<[u8]>>>,
@@ -63,7 +63,7 @@ impl Subscriber {
         *self.listener.borrow_mut() = listener;
     }
 
-    /// How many channels it has at the listener.
+    /// The number of channels that the client has on the listener.
     pub(crate) fn channels(&self) -> usize {
         self.listener.borrow().as_ref().map_or(0, |listener| listener.count_of(self.pid))
     }
@@ -121,7 +121,7 @@ impl Subscriber {
         self.tell_end(EndRequest::Deaf, by, failure);
     }
 
-    /// The shared connection is gone.
+    /// Handles the loss of the shared connection.
     pub(crate) fn has_lost(&self, node: NodeId, why: &str) {
         self.tell_end(EndRequest::Missed, EndedBy::Deaf, lost(node, why));
     }
@@ -141,7 +141,7 @@ impl Subscriber {
         }
     }
 
-    /// The session ends.
+    /// Unsubscribes from the listener when the session ends.
     pub(crate) fn leave(&self) {
         if let Some(listener) = self.listener.take() {
             listener.leave(self.pid);
@@ -163,7 +163,7 @@ pub(crate) fn lost(node: NodeId, why: &str) -> Failure {
     }
 }
 
-/// The session has begun to listen on another node.
+/// The error for a session that has started to listen on another node.
 pub(crate) fn elsewhere(from: NodeId, to: NodeId) -> Failure {
     Failure {
         sqlstate: "57P01",

@@ -53,7 +53,7 @@ fn bucket(us: u64) -> usize {
     (doublings as usize).min(BUCKETS)
 }
 
-/// The bound of a bucket in seconds; that of the last is infinite, as the exposition has it.
+/// The bound of a bucket in seconds. The last bound is infinite, as in the metrics exposition format.
 pub(crate) fn bound_seconds(bucket: usize) -> f64 {
     if bucket < BUCKETS { (FIRST_BOUND_US << bucket) as f64 / 1e6 } else { f64::MAX }
 }
@@ -88,14 +88,14 @@ impl Flow {
         self.current_max.set(self.current_max.get().max(self.current.get()));
     }
 
-    /// Records its release, with the bytes received from and sent to the client.
+    /// Records the release of a server connection, with the bytes received from and sent to the client.
     pub(crate) fn end(&self, received: u64, sent: u64) {
         self.current.set(self.current.get().saturating_sub(1));
         add(&self.received, received);
         add(&self.sent, sent);
     }
 
-    /// How long a transaction had a server connection.
+    /// Records how long a transaction held a server connection.
     pub(crate) fn note(&self, took: Duration) {
         self.durations.note(took);
     }
@@ -180,7 +180,7 @@ impl Traffic {
         flow
     }
 
-    /// A client has waited for a server connection.
+    /// Records how long a client has waited for a server connection.
     pub(crate) fn waited(&self, endpoint: Endpoint, took: Duration) {
         self.waits[endpoint as usize].note(took);
     }

@@ -48,9 +48,9 @@ pub(crate) enum AdminCommand {
     CloseIdle(String),
     /// Closes the idle connections of one role, or of all, and shrinks their busy pools for a moment.
     CloseIdleOf(Option<String>),
-    /// Counts the open transactions on a node that may write.
+    /// Counts the open transactions that may write on a node.
     Writing(NodeId),
-    /// The same for all transactions.
+    /// Counts all open transactions on a node.
     Working(NodeId),
     /// Counts the transactions on any node that were requested longer ago than this.
     Lasting(Duration),
@@ -139,7 +139,7 @@ impl Workers {
         let _ = self.of(ticket.worker).send(Command::Adopt(ticket, client));
     }
 
-    /// The former agent may have had more workers.
+    /// The command channel of a worker. The number wraps around, because the former agent may have had more workers.
     fn of(&self, worker: u16) -> &mpsc::UnboundedSender<Command> {
         &self.commands[usize::from(worker) % self.commands.len()]
     }

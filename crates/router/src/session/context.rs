@@ -53,7 +53,7 @@ impl SessionContext {
         self.entry.uses_shard_map.get()
     }
 
-    /// The two-phase commit coordinator of its database, if that is replicated.
+    /// The two-phase commit coordinator of the session's database, if the database is replicated.
     pub(super) async fn transactions(&self) -> Option<Arc<dyn TransactionService>> {
         let (cluster, database) = (self.cluster(), &self.account.database);
         match cluster.additional(database) {
@@ -62,12 +62,12 @@ impl SessionContext {
         }
     }
 
-    /// The identifier of its database, if that is replicated.
+    /// The identifier of the session's database, if the database is replicated.
     pub(super) fn database_id(&self) -> Option<DatabaseId> {
         self.cluster().database_id(&self.account.database)
     }
 
-    /// Whether reads may go to another node than where the session writes.
+    /// Whether reads may go to a node other than the one on which the session writes.
     pub(super) fn may_read_elsewhere(&self) -> bool {
         self.entry.client.endpoint != Endpoint::Write && !self.route().guarded
     }
@@ -78,7 +78,7 @@ impl SessionContext {
         writes && self.entry.client.endpoint == Endpoint::Split
     }
 
-    /// The connection stays with the client from now on.
+    /// Pins the connection to the client from now on.
     pub(super) fn pin(&self, why: &'static str) {
         self.entry.pin.set(Some(why));
     }

@@ -279,8 +279,8 @@ impl ResponseForwarder<'_> {
         }
     }
 
-    /// Whether the current ReadyForQuery waits until other nodes have locked the rows of its request. If the
-    /// server has received more, the locks are taken after that.
+    /// Whether the current ReadyForQuery waits until other nodes have locked the rows of its request. If the server has
+    /// received further requests, the locks are taken after those.
     fn awaits_row_locks(&mut self, server: &Connection) -> bool {
         let waits = self.shards.row_locks.is_due()
             && server.expected.readies() == 1

@@ -50,7 +50,7 @@ pub(super) struct Examination {
     pub(super) effects: Effects,
     /// Routines may have changed since the catalog was validated.
     pub(super) is_stale: bool,
-    /// `effects` may be incomplete, for that or another reason.
+    /// `effects` may be incomplete, because the catalog is stale or for another reason.
     pub(super) is_provisional: bool,
 }
 
@@ -247,7 +247,8 @@ impl SessionEffects {
         Ok(effects)
     }
 
-    /// The connection was lost after the transaction. The next one must show whether session state was lost with it.
+    /// Defers the verification when the connection was lost after the transaction. The next connection must show
+    /// whether session state was lost too.
     pub(super) fn defer(&mut self) {
         self.unverified.iter_mut().for_each(|unverified| unverified.is_deferred = true);
     }

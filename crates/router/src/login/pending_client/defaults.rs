@@ -15,7 +15,7 @@ impl PendingClient {
         role: Option<&Role>,
     ) -> Vec<(String, String)> {
         let mut parameters = self.with_endpoint_class(startup, database, role);
-        // A node that lags behind an ALTER ROLE, or a connection from before it, must not commit without a vote.
+        // A commit must not skip its vote because a node lags behind an ALTER ROLE, or a connection predates it.
         if let Some(scope) = role.and_then(|role| role.commit_scope.as_deref()) {
             startup_settings::default_commit_scope(&mut parameters, scope);
         }

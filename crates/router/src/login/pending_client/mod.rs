@@ -32,7 +32,7 @@ use crate::session::{Greeting, Session, startup_settings};
 use crate::wire::messages::{Failure, HEADER_BYTES, error_field};
 use crate::wire::socket::Socket;
 
-/// If a client takes longer to prove its password, its role is looked up again.
+/// If a client takes longer than this to authenticate, its role is looked up again.
 const LOOKUP_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// A client that has sent its startup packet.
@@ -128,7 +128,8 @@ impl PendingClient {
         self.client.part(&refusal.last, farewell).await;
     }
 
-    /// The wait for the contents of a new database has its own timeout, and does not count toward `time_limit`.
+    /// Logs the client in. The wait for a new database's contents has its own timeout, and does not count toward
+    /// `time_limit`.
     async fn log_in(
         &mut self,
         startup: &StartupPacket,
@@ -183,7 +184,7 @@ impl PendingClient {
         {
             permission::wait_for_resume(&worker, &account).await?;
         }
-        // Only this node was queried about such a role, so it does not show whether its settings have changed.
+        // A local role was looked up only on this node, so the lookup does not show whether its settings have changed.
         let cluster = &worker.routes.cluster;
         let may_be_outdated = role.is_local
             && !account.is_held()
@@ -230,7 +231,7 @@ impl PendingClient {
         let until = Instant::now() + worker.config().node_wait(self.endpoint);
         let lookup = loop {
             match Box::pin(self.acceptor.roles.look_up(user, startup.database())).await {
-                // The server of a drained node is expected back.
+                // The server of a drained node is expected to return.
                 Err(_) if worker.routes.cluster.is_in_maintenance() && Instant::now() < until => {
                     tokio::time::sleep(Duration::from_millis(worker.config().retry_ms)).await;
                 }
@@ -289,7 +290,8 @@ impl PendingClient {
         })
     }
 
-    /// A new database has a connection limit of 0 until this node has its contents. Returns whether the client waited.
+    /// Waits until this node has the contents of a new database, whose connection limit is 0 until then. Returns
+    /// whether the client waited.
     async fn await_contents(&self, database: &str, lookup: &RoleLookup) -> bool {
         let cluster = &self.acceptor.worker.routes.cluster;
         let is_closed = |role: &Role| role.database_connections_max == 0 && !role.is_superuser;
@@ -302,7 +304,7 @@ impl PendingClient {
         false
     }
 
-    /// One of the `clients_max` slots.
+    /// Takes one of the `clients_max` slots.
     pub(super) fn slot(&self) -> Result<Slot, Refusal> {
         let worker = &self.acceptor.worker;
         if worker.routes.cluster.draining.is_cancelled() {
@@ -314,7 +316,7 @@ impl PendingClient {
         })
     }
 
-    /// The agent's superuser may connect only locally and not through the router, as pg_hba.conf specifies.
+    /// Rejects the agent's superuser, which may connect only locally and not through the router, as in pg_hba.conf.
     fn refuse_the_agents_role(&self, user: &str) -> Result<(), Refusal> {
         let local = self.acceptor.worker.routes.cluster.local.as_ref();
         if local.is_none_or(|local| local.reserved.as_deref() != Some(user)) {

@@ -6,13 +6,13 @@ pub(crate) enum Command {
     /// An empty command.
     Empty,
     Show(Show),
-    /// A database, or all.
+    /// Pauses one database, or all databases.
     Pause(Option<String>),
     Resume(Option<String>),
     Reconnect(Option<String>),
     Kill(Option<String>),
     WaitClose(Option<String>),
-    /// The number that `SHOW CLIENTS` has in `id`.
+    /// Terminates the client with this `id` in `SHOW CLIENTS`.
     KillClient(u32),
     Disable(String),
     Enable(String),

@@ -92,7 +92,7 @@ pub(crate) fn pool_mode(mode: PoolMode) -> &'static str {
 
 fn version() -> Table {
     let mut table = Table::new(&[("version", Text)]);
-    // Exporters expect a known version number in it.
+    // Exporters expect a known PgBouncer version number in this string.
     table.push(vec![text(concat!("SynapseDB ", env!("CARGO_PKG_VERSION"), " (PgBouncer 1.25.0)"))]);
     table
 }

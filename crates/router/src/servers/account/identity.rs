@@ -1,4 +1,4 @@
-//! Detects that the name of an account no longer belongs to the role as which its clients authenticated.
+//! Detects that an account's name no longer belongs to the role that its clients authenticated as.
 //!
 //! A role has a different OID on each node, and a node can apply DROP ROLE and CREATE ROLE together as ALTER ROLE.
 

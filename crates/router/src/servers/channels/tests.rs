@@ -156,7 +156,7 @@ impl Model {
         }
     }
 
-    /// From the client's own connection to the shared one; others notify in between.
+    /// Moves the channels from the client's own connection to the shared one, while other sessions notify.
     fn share(&mut self, noise: &[usize]) {
         self.read_own();
         let token = self.token();
@@ -177,7 +177,7 @@ impl Model {
         self.own.clear();
     }
 
-    /// From the shared connection to one that is assigned to the client.
+    /// Moves the channels from the shared connection to a connection that is assigned to the client.
     fn take(&mut self, noise: &[usize]) {
         let token = self.token();
         self.registry.end_at(1, Some(token));

@@ -129,7 +129,7 @@ impl ClientStream {
                 (cycles, failure) =
                     (cycles.saturating_sub(1), lost.failure(true, why, CommitStatus::Unknown));
                 if chains {
-                    // The transaction that it began is lost.
+                    // The transaction that the request began is lost.
                     self.responder.abort();
                     failure = rolled_back(why);
                 }
@@ -163,9 +163,9 @@ pub(crate) struct LostConnection {
     pub(crate) pid: u32,
     /// The server is unresponsive, so it cannot report the outcome.
     pub(crate) hangs: bool,
-    /// As in the last ReadyForQuery.
+    /// The transaction status of the last ReadyForQuery.
     status: u8,
-    /// How many ReadyForQuery the client waits for.
+    /// The number of ReadyForQuery messages that the client is waiting for.
     cycles: usize,
     /// The client has received only part of the last message.
     is_cut: bool,
@@ -173,7 +173,7 @@ pub(crate) struct LostConnection {
     fatal: Option<Bytes>,
     /// The session keeps its server connection.
     kept: bool,
-    /// Nothing in flight can commit: it begins a transaction block, or the router is withholding the commit.
+    /// No request in flight can commit: the request begins a transaction block, or the router withholds the commit.
     cannot_commit: bool,
     traits: Flags,
     unsaved: UnsavedState,

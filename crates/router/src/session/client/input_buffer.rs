@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-/// A request's buffer up to this size is kept for the next one, in bytes.
+/// The maximum size in bytes of a buffer that is kept for the next request.
 const KEPT_BYTES: usize = 1024;
 
 /// Client input: a partial message, or requests that are waiting.
@@ -91,7 +91,7 @@ impl InputBuffer {
         self.discarding = whole;
     }
 
-    /// Whether more of such a message is still to come.
+    /// Whether more of a discarded message is still to come.
     pub(crate) fn is_discarding(&self) -> bool {
         self.discarding > 0
     }

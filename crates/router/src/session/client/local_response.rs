@@ -30,7 +30,7 @@ impl LocalResponder {
         self.skipping = true;
     }
 
-    /// The client's transaction was lost.
+    /// Records that the client's transaction was lost.
     pub(crate) fn abort(&mut self) {
         self.aborted = AbortState::Yes;
     }

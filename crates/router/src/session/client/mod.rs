@@ -102,7 +102,7 @@ impl ClientStream {
         is_wanted
     }
 
-    /// No server is available for the current request: it fails with this error, and the session continues.
+    /// Fails the current request with this error because no server is available. The session continues.
     pub(super) fn refuse(&mut self, failure: Failure) {
         self.inbox.set_fresh(false);
         self.responder.fail_next(failure);
@@ -151,7 +151,7 @@ impl ClientStream {
         }
     }
 
-    /// The end of a request has been sent.
+    /// Records that the end of a request has been sent.
     pub(super) fn request_sent(&mut self, context: &SessionContext) {
         self.pacing.request_sent(context.account.pooling.get().mode);
     }

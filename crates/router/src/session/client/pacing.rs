@@ -21,7 +21,7 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    /// For a request that the split endpoint routes to a reader.
+    /// The pacing for a request that the split endpoint routes to a reader.
     pub(crate) fn on_reader(is_guess: bool) -> Self {
         Self { is_on_reader: true, is_guess, ..Self::default() }
     }

@@ -62,7 +62,7 @@ impl RetryBuffer {
         std::mem::take(&mut self.bytes)
     }
 
-    /// The request may have had an effect, or the client has received part of its response.
+    /// Forbids a retry, because the request may have had an effect, or the client has received part of the response.
     pub(crate) fn forbid(&mut self) {
         self.possible = false;
     }
@@ -84,7 +84,7 @@ impl ClientStream {
         self.retry.is_continued = true;
     }
 
-    /// Keeps a request that may have to run again: its `first` bytes, or else `more` of them.
+    /// Buffers a request that may have to run again: `first` starts the request, and `more` continues it.
     pub(crate) fn keep_for_retry(
         &mut self,
         context: &SessionContext,

@@ -1,4 +1,4 @@
-//! Confirms commits whose canceled wait `client_min_messages = error` may hide, because no marker prevents it.
+//! Confirms commits for which `client_min_messages = error` may hide a canceled wait, because no marker prevents that.
 //!
 //! The router commits once more, with warnings enabled, before the client receives ReadyForQuery. If the client's
 //! connection has an open transaction or further requests, it does so on a second connection.
@@ -83,8 +83,9 @@ impl Confirmation {
         self.is_due |= self.has_hidden_setter;
     }
 
-    /// The commit, in the strongest class that the request may have used. The server's current setting decides
-    /// whether it is needed, unless it is due or the request may have suppressed warnings only temporarily.
+    /// The confirming commit, in the strongest class that the request may have used. The server's current setting
+    /// decides whether the commit is needed, unless a confirmation is due or the request may have suppressed warnings
+    /// only temporarily.
     pub(super) fn statement(&self, server: &Connection) -> String {
         let class = match server.applied.get(CLASS).map(String::as_str) {
             _ if self.effects.has(&[Effect::AwaitsApply]) => "'remote_apply'",

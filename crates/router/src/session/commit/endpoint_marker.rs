@@ -48,7 +48,7 @@ pub(crate) struct MarkerState {
 /// The extended-protocol messages since the last Sync.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    /// Whether a transaction block is open after them, if they begin or end one.
+    /// Whether a transaction block is open after these messages; `None` if they neither begin nor end one.
     pub(super) in_block: Option<bool>,
     /// The router has begun that block, to keep a routine from committing.
     pub(super) is_hidden_block: bool,
@@ -66,7 +66,7 @@ struct Portal {
     copies_in: bool,
 }
 
-/// What must precede a Query.
+/// The step that must precede a Query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
     Nothing,
@@ -221,7 +221,7 @@ impl Forwarder<'_, '_> {
             && effects.are_deferred(&[Effect::ReadsQuery])
     }
 
-    /// Sends what precedes a Query or FunctionCall, which `controls` transactions or not.
+    /// Sends the statements that precede a Query or FunctionCall. `controls` means that it has transaction control.
     pub(crate) fn precede_query(&mut self, plan: Plan, controls: bool) {
         if plan == Plan::Bracket {
             self.commit.confirmation.note_unmarked(self.context, self.server);

@@ -177,7 +177,7 @@ impl CommitState {
         if !attempt.register(&gid, self.scope.written.name()).await? {
             return Err(attempt.without_vote(*holds_cursor, value).await);
         }
-        // Elsewhere than at the write endpoint, no lease ensures that the node knows which shards it owns.
+        // Outside the write endpoint, no lease ensures that the node knows which shards it owns.
         let is_unleased = epoch.is_none() && shards.is_distributed();
         let votes = if is_unleased { Votes::ALL } else { Votes::parse(attempt.column(1)) };
         attempt.prepare(&gid, value).await.inspect_err(|why| {

@@ -65,7 +65,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         if is_impossible {
-            // Applications that never mention the scope keep such query strings.
+            // Such query strings remain allowed for applications that never mention the scope.
             let is_mentioned = self.commit.has_spelled_scope
                 || self.settings.effects.exist(&[Effect::SetsScope])
                 || self.settings.effects.current().effects.has(SCOPE)
@@ -126,7 +126,7 @@ impl Forwarder<'_, '_> {
 
     /// Sends a probe. Returns false, because the current message must wait for it.
     fn send_inspection(&mut self) -> bool {
-        // A routine can end transactions only as the first statement of its own.
+        // A routine can end transactions only if it is the first statement of its transaction.
         let is_separate = self.client.inbox.is_batch_open()
             && !self.commit.marking.batch.bound
             && self.is_in_block() == Some(false);

@@ -42,7 +42,7 @@ pub(crate) struct CommitState {
     has_hidden_scope: bool,
     /// A statement of the session may have set the scope without naming it.
     may_hide_scope: bool,
-    /// A statement of the session has a part of the name of the scope's parameter in an argument or a routine.
+    /// An argument or a routine in one of the session's statements contains part of the scope parameter's name.
     has_spelled_scope: bool,
     /// The next CommandComplete belongs to an inserted statement, so the client must not see it.
     hides_next_tag: bool,
@@ -79,7 +79,7 @@ impl CommitState {
         self.hides_next_tag = is_hidden && !self.wrapper.is_ending();
     }
 
-    /// Takes a CommandComplete. Returns whether the client must not see it.
+    /// Processes a CommandComplete. Returns whether it must be hidden from the client.
     pub(super) fn hides_tag(&mut self) -> bool {
         std::mem::take(&mut self.hides_next_tag)
     }

@@ -175,7 +175,7 @@ struct Batch {
     executes: u32,
     /// The batch's first statement begins a transaction block.
     begins: bool,
-    /// A statement of it ends a transaction block.
+    /// A statement of the batch ends a transaction block.
     ends: bool,
 }
 
@@ -223,7 +223,7 @@ pub(crate) struct PendingCommit {
     kind: CommitKind,
     /// Whether the request is known to write, so that a missing marker proves that it did not commit.
     is_proof: bool,
-    /// Whether all requests in progress with it belong to the marker's transaction.
+    /// Whether all other requests in progress belong to the marker's transaction too.
     is_all: bool,
     /// The messages of its batch, once their Sync has been sent.
     batch: Option<Batch>,
@@ -231,7 +231,7 @@ pub(crate) struct PendingCommit {
     held: Vec<u8>,
     /// The number of response messages sent to the client; `None` if unknown.
     given: Option<usize>,
-    /// The number of ReadyForQuery messages that precede its own.
+    /// The number of ReadyForQuery messages that precede this request's ReadyForQuery.
     ahead: usize,
 }
 
@@ -444,7 +444,7 @@ impl RequestTracker {
             () = tokio::time::sleep(Duration::from_millis(worker.config().resolve_wait_ms)) => {
                 CommitStatus::Unknown
             }
-            // Only its own node could prove an abort. The other nodes are queried a little longer.
+            // Only the transaction's own node could prove an abort. The other nodes are queried a little longer.
             () = async {
                 if !lost.hangs {
                     worker.routes.given_up(origin).await;

@@ -94,14 +94,14 @@ pub(crate) struct ScopeState {
 }
 
 impl ScopeState {
-    /// For a connection whose settings are known.
+    /// The state for a connection whose settings are known.
     pub(crate) fn of(server: &Connection) -> Self {
         let value = server.applied.get(COMMIT_SCOPE);
         let is_global = value.map_or(server.starts_global, |value| !is_local_scope(value));
         Self { is_global, resets_to_global: server.starts_global, ..Self::default() }
     }
 
-    /// For a connection whose settings could not be read.
+    /// The state for a connection whose settings could not be read.
     pub(crate) fn unknown(server: &Connection) -> Self {
         Self { is_global: true, ..Self::of(server) }
     }
@@ -216,7 +216,7 @@ impl CommitState {
                 || self.confirmation.may_lack_warnings(server))
     }
 
-    /// Whether anything but the router's own tracking may decide the scope. Otherwise no check is added.
+    /// Whether the scope may be set in a way that the router does not track. If not, no check is added.
     pub(super) fn is_scope_uncertain(
         &self,
         context: &SessionContext,

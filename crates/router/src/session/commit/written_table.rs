@@ -10,7 +10,7 @@ use synapsedb_pg::wire::backend;
 
 use crate::session::upstream::Forwarder;
 
-/// Examining a longer query string would cost more than it saves.
+/// The longest query string that is examined. Examining a longer one would cost more than it saves.
 const TEXT_BYTES_MAX: usize = 4096;
 
 /// See the [module](self).

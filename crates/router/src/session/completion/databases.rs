@@ -1,4 +1,4 @@
-//! Makes statements wait until a new or suspended database is replicated, and accompanies the statements that create,
+//! Makes statements wait until a new or suspended database is replicated, and tracks the statements that create,
 //! rename, copy or drop a database.
 
 use futures_util::future::join_all;
@@ -186,7 +186,7 @@ fn commands_in(text: &[u8]) -> Vec<PendingCommand> {
     let mentions = |word: &str| {
         text.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
     };
-    // The server accepts only a rename together with other statements.
+    // Of these commands, only a rename can share a query string with other statements.
     if text.trim_ascii_end().split_last().is_some_and(|(_, rest)| rest.contains(&b';'))
         && mentions("rename")
         && mentions("database")

@@ -15,7 +15,7 @@ use crate::session::worker::Worker;
 const SERVICE: &str = "router.close_idle";
 /// The timeout for another agent's response. PostgreSQL waits five seconds for the sessions in a database to end.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The rounds that cover those five seconds.
+/// The number of rounds needed to cover PostgreSQL's five-second wait.
 const ROUNDS: u32 = 10;
 
 /// Called when a client drops, renames or copies a database, for whose sessions the server then waits.

@@ -14,14 +14,14 @@ use crate::wire::messages::put_warning;
 const DETAIL: &str = "The write endpoint uses another node after a failover or a switchover.";
 const TABLE_HINT: &str = "Create the table in a replicated database. See `synapsedb database ls`.";
 
-/// The warnings that a session is due.
+/// The warnings that a session must receive.
 #[derive(Default)]
 pub(crate) struct LocalEffects {
     /// A statement in progress creates a permanent table in a database that is not replicated.
     creates_table: bool,
-    /// The transaction has defined a routine that can create one.
+    /// The transaction has defined a routine that can create such a table.
     defines_creation: bool,
-    /// Code can run for every row or request, so a session gets each of its warnings only once.
+    /// The session was warned about tables. Code can run for every row or request, so each warning is sent only once.
     has_warned_of_tables: bool,
     has_warned_of_large_objects: bool,
     /// The warnings about code, until the next ReadyForQuery.
@@ -87,14 +87,14 @@ impl LocalEffects {
         self.unsent.take()
     }
 
-    /// Returns whether the warning applies.
+    /// Queues a warning, and returns whether the warning applies.
     fn queue(&mut self, context: &SessionContext, message: &str, hint: &str) -> bool {
         let Some(warning) = warning_for(context, message, hint) else { return false };
         self.unsent = Some([&self.unsent.take().unwrap_or_default(), &warning[..]].concat().into());
         true
     }
 
-    /// No request is in progress, and no transaction is open.
+    /// Resets the state when no request is in progress and no transaction is open.
     pub(super) fn clear(&mut self) {
         (self.creates_table, self.defines_creation) = (false, false);
     }

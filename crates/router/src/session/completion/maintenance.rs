@@ -31,7 +31,7 @@ pub(crate) struct MaintenanceTracker {
 }
 
 impl MaintenanceTracker {
-    /// The statements are being sent, and no earlier request is in progress.
+    /// Records statements that are being sent while no earlier request is in progress.
     pub(crate) fn sent(&mut self, statements: Vec<Maintenance>) {
         self.sent.extend(statements);
     }
@@ -97,7 +97,7 @@ impl MaintenanceTracker {
         };
         let known = self.context.clone().unwrap_or_else(|| Self::known_context(context, settings));
         for command in known.commands(database, statement) {
-            // These commit by themselves.
+            // These commands commit their own transactions.
             let is_committed = command.tag == "VACUUM" || command.is_concurrent;
             let list = if is_committed { &mut self.committed } else { &mut self.uncommitted };
             if list.len() < COMMANDS_MAX && list.last() != Some(&command) {

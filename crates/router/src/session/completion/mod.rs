@@ -91,7 +91,7 @@ impl Completion {
         self.note_statement(context, settings, pacing, b"");
     }
 
-    /// No request is in progress, and no transaction is open.
+    /// Records that no request is in progress and no transaction is open.
     pub(super) fn note_idle(&mut self) {
         self.publication.clear();
         self.local.clear();

@@ -20,11 +20,11 @@ use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
 
-/// Substrings, one of which a routine's source contains if it may change a global object or set a sequence.
+/// A routine that may change a global object or set a sequence has one of these substrings in its source.
 const CHANGES: [&str; 9] =
     ["setval", "role ", "user ", "grant ", "revoke ", "database ", "space ", "owned ", "event "];
 const GLOBAL_CHANGE: &str = "the change of a role or another global object";
-/// How many words after DATABASE are taken for names.
+/// How many words after DATABASE are treated as names.
 const NAMES_MAX: usize = 256;
 const SETVAL: &[u8] = b"setval";
 /// The commands that make such changes only by calling functions.
@@ -76,9 +76,9 @@ struct Pending {
     is_rolled_back: bool,
     /// The transaction was prepared, so its changes of roles cannot be published yet.
     is_prepared: bool,
-    /// The rest of the server's response waits for it. Its result is the warnings for the client.
+    /// The pending call to the agent, which returns the warnings for the client. The rest of the response waits for it.
     call: Option<LocalBoxFuture<'static, Vec<u8>>>,
-    /// That result, until the ReadyForQuery is processed.
+    /// The result of `call`, kept until the ReadyForQuery is processed.
     warnings: Option<Vec<u8>>,
 }
 
@@ -240,7 +240,7 @@ impl Publication {
         self.pending.as_mut()?.warnings.take()
     }
 
-    /// No request is in progress, and no transaction is open.
+    /// Resets the state when no request is in progress and no transaction is open.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }

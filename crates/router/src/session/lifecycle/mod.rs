@@ -80,7 +80,7 @@ pub(crate) struct Greeting {
 /// A server connection that is assigned to a session, and the pool that it came from.
 struct Checkout {
     server: Box<Connection>,
-    /// `None` for one that was opened for this session alone.
+    /// `None` for a connection that was opened for this session alone.
     pool: Option<Rc<Pool>>,
     flow: Rc<Flow>,
     since: Instant,

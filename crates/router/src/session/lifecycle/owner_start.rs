@@ -85,7 +85,7 @@ impl Session {
         true
     }
 
-    /// The relay notices a lost client.
+    /// Waits for the client's next request. A lost client is left for the relay to detect.
     fn poll_next_request(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while ready!(self.client.poll_flush(cx)).is_ok()
             && extent(&self.client.inbox, REQUEST_BYTES_MAX) == Extent::Partial

@@ -92,7 +92,7 @@ impl Session {
         };
         let has_portal = self.settings.placeholders.has_portal && status != b'I';
         if let Err(error) = restore_block(&mut checkout.server, has_portal, has_failed).await {
-            // The client is in a transaction, whatever the server has reported.
+            // The client is in a transaction, regardless of the status that the server has reported.
             checkout.server.status = b'E';
             return self.lose(checkout, &error).await;
         }
@@ -203,7 +203,7 @@ impl Session {
         let has_moved = self.context.route().to == Endpoint::Write;
         if let Some(setup) = &setup {
             if let Err(error) = checkout.server.ask(setup).await {
-                // The client is in a transaction, whatever the server has reported.
+                // The client is in a transaction, regardless of the status that the server has reported.
                 checkout.server.status = b'E';
                 return self.lose(checkout, &error).await;
             }

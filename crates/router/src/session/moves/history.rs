@@ -39,7 +39,7 @@ pub(crate) enum Obstacle {
 /// The history of the open transaction block.
 #[derive(Default)]
 pub(crate) struct History {
-    /// The statements that start it again; empty if its start is unknown.
+    /// The statements that restart the transaction; empty if its start is unknown.
     setup: Vec<u8>,
     has_read: bool,
     has_effects: bool,

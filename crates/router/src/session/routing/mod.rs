@@ -25,7 +25,7 @@ use startup_settings::StartupSettings;
 #[derive(Default)]
 pub(crate) struct Routing {
     pub(super) reading: ReadState,
-    /// The session count of its home node.
+    /// The session count of the session's home node.
     home: Option<Rc<Cell<u64>>>,
     /// The current or next transaction may begin on the current connection.
     cleared: bool,
@@ -70,7 +70,8 @@ impl Routing {
         }
     }
 
-    /// Opens a dedicated connection to node `only`, or else the primary, once it shows what the session has seen.
+    /// Opens a dedicated connection to node `only`, or else the primary, once the node has the data the session has
+    /// seen.
     pub(super) async fn connect_dedicated(
         &self,
         context: &SessionContext,
@@ -92,7 +93,7 @@ impl Routing {
         Ok(Box::new(server))
     }
 
-    /// The session is at this node from now on, and the node shows what the session must see.
+    /// Keeps the session on this node from now on. The node has all changes that the session must see.
     pub(super) fn stay_at(&mut self, context: &SessionContext, node: NodeId) {
         // A request that is exempt from the consistency check does not exempt later requests.
         self.cleared = !std::mem::take(&mut self.reading.excused);

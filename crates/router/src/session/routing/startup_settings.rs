@@ -137,7 +137,7 @@ pub(crate) fn place(
     replicates: bool,
 ) -> (Endpoint, Option<NodeId>) {
     let follows = endpoint == Endpoint::Read || endpoint == Endpoint::Split && replicates;
-    // Of two values the last one counts.
+    // If the setting occurs twice, the last value applies.
     let hint = startup_settings
         .iter()
         .rev()

@@ -45,7 +45,7 @@ impl Routing {
         ready.release(Hold::Token, out);
     }
 
-    /// The origin was lost, and the commit is visible on `node`: later reads must see what that node shows.
+    /// Handles the loss of the origin when the commit is visible on `node`: later reads must see that node's changes.
     pub(crate) fn continue_at(&mut self, context: &SessionContext, node: NodeId) {
         self.forget_write();
         self.stay_at(context, node);

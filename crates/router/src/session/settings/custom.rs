@@ -42,7 +42,7 @@ pub(crate) struct CustomSettings {
 }
 
 impl CustomSettings {
-    /// The session has been assigned a connection.
+    /// Records that the session has been assigned a connection.
     pub(crate) fn assign(&mut self) {
         *self = Self { names: std::mem::take(&mut self.names), ..Self::default() };
     }
@@ -154,7 +154,7 @@ impl CustomSettings {
     /// Records the two-part names in the text or the parameters of a statement that sets a parameter without naming it.
     pub(crate) fn guess_names(&mut self, bytes: &[u8], statement: &Examination) {
         let Examination { traits, effects, .. } = statement;
-        // ALTER ROLE and its like name parameters of other sessions.
+        // ALTER ROLE and similar commands name parameters of other sessions.
         let is_unnamed = traits.has(Flags::MAY_SET)
             && traits.has(Flags::SETS_UNNAMED)
             && (traits.has(Flags::MAY_HOLD.with(Flags::CALLS)) || !traits.has(Flags::UTILITY));

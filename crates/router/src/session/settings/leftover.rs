@@ -1,4 +1,5 @@
-//! Determines what a statement may leave on its connection. Only what is known to be stateless leaves nothing.
+//! Determines which state a statement may leave on its connection. A statement counts as stateless only if that is
+//! known.
 
 use synapsedb_pg::sql::effects::{Effect, Effects};
 use synapsedb_pg::sql::traits::Flags;

@@ -67,7 +67,7 @@ impl ReportedParameters {
         action
     }
 
-    /// Reports parameters that the client has set to the connection's initial value, which was mistaken for a RESET.
+    /// Reports parameters that the client has set to the connection's initial value, a change mistaken for a RESET.
     pub(crate) fn report_set(
         &mut self,
         worker: &Worker,

@@ -31,7 +31,7 @@ pub(crate) struct Placeholders {
     listed: Names,
     /// The tolerance of the request that waits for a connection, if it has been examined.
     tolerance: Option<Tolerance>,
-    /// The current connection has those of another client, which no request could read so far.
+    /// The current connection has another client's placeholders, which no request could read so far.
     has_foreign: bool,
     /// The statements of the current request that set such a parameter, and have not completed.
     unconfirmed: Vec<Setter>,
@@ -217,7 +217,8 @@ impl Placeholders {
         self.awaits_sync &= !is_last;
     }
 
-    /// The server cannot show that these statements have not run, because the parameters exist anyway.
+    /// Discards unconfirmed setters. The server cannot show that they have not run, because the parameters exist
+    /// anyway.
     fn forget_unconfirmed(&mut self) {
         for setter in self.unconfirmed.drain(..) {
             self.pending.remove(&setter.name);

@@ -25,8 +25,8 @@ pub(super) struct Setter {
 }
 
 impl RequestStart {
-    /// Examines the first request in `input`. If the transaction `must_stay` on its connection, that must also suit the
-    /// later requests.
+    /// Examines the first request in `input`. If the transaction `must_stay` on its connection, the connection must
+    /// also suit the later requests.
     pub(super) fn of(
         statements: &SessionStatements,
         input: &[u8],
@@ -63,7 +63,7 @@ impl RequestStart {
             for (statement, opening) in session_scope::openings(statements::text(parse)) {
                 match opening {
                     Opening::Begin => is_in_block = true,
-                    // A later BEGIN makes it part of the block, but a move would not repeat it.
+                    // A later BEGIN makes the statement part of the block, but a move would not repeat the statement.
                     Opening::Setup => must_stay |= !is_in_block,
                     Opening::End | Opening::SetConfig => must_stay = true,
                     Opening::Other => break 'request,

@@ -17,38 +17,38 @@ use super::statement::{Command, Kind, Statement};
 /// The requirements of a group of statements.
 #[derive(Default)]
 pub(crate) struct Demand {
-    /// One of them takes a snapshot.
+    /// One of the statements takes a snapshot.
     pub(crate) reads: bool,
-    /// One of them writes, and the first has decided on `shard`.
+    /// One of the statements writes. Statements after the first write do not affect `shard`.
     writes: bool,
     /// The shard of the first key, and a digest of its statement's names.
     pub(crate) shard: Option<(Shard, u64)>,
-    /// That digest for the first statement.
+    /// The digest of the first statement's names.
     pub(crate) digest: Option<u64>,
     /// The statements are correct only on the primary.
     pub(crate) needs_primary: bool,
     /// The statements use the time at which the transaction started.
     pub(crate) uses_start_time: bool,
-    /// The rows that they lock, as elements of the argument of `synapsedb.locked_tables()`.
+    /// The rows that the statements lock, as elements of the argument of `synapsedb.locked_tables()`.
     pub(crate) row_locks: BTreeSet<String>,
-    /// The same for the rows that upserts lock without changing them.
+    /// The rows that upserts lock without changing them, in the format of `row_locks`.
     pub(crate) conflict_locks: Vec<String>,
-    /// If present, receives the same for the rows that they can change or lock, each with the mode of its lock.
+    /// If present, collects the rows that the statements can change or lock, in the same format, with their lock modes.
     pub(crate) ranges: Option<Vec<(String, u8)>>,
     /// The statements can lock any row or table.
     pub(crate) locks_any: bool,
     /// The statements lock an undistributed table against writes.
     pub(crate) locks_table: bool,
     pub(super) events: Events,
-    /// Whether the transaction is certain to keep its first snapshot, if they affect that.
+    /// Whether the transaction is certain to keep its first snapshot; `None` if the statements do not determine that.
     pub(crate) keeps_snapshot: Option<bool>,
-    /// A distributed table that they lock.
+    /// A distributed table that the statements lock.
     pub(crate) table_lock: Option<String>,
     /// The statements can make deferred constraints immediate.
     pub(crate) sets_constraints: bool,
     /// The statements call a routine that ends transactions.
     pub(crate) commits: bool,
-    /// The value of `synapsedb.shard_key` after them.
+    /// The value of `synapsedb.shard_key` after the statements.
     pub(crate) key: Option<Vec<u8>>,
 }
 

@@ -19,7 +19,8 @@ use crate::session::routing::Routing;
 use crate::session::upstream::Forwarder;
 use crate::wire::request::messages_of;
 
-/// Whether a transaction is on an owner to which it is not bound. It leaves before it becomes unable to move.
+/// Whether a transaction is on a shard owner to which it is not bound. The transaction leaves that owner before it
+/// becomes unable to move.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Visit {
     #[default]
@@ -57,7 +58,7 @@ impl ShardState {
         self.transaction.visit = if has_shard { Visit::Active } else { Visit::Possible };
     }
 
-    /// A snapshot that outlasts its statement must be current for all shards.
+    /// Whether shard-local requests are allowed. A snapshot that outlasts its statement must be current for all shards.
     fn allows_local(&self, context: &SessionContext, routing: &Routing) -> bool {
         context.entry.client.endpoint == Endpoint::Write
             && !context.keeps_server()

@@ -1,4 +1,4 @@
-//! The session's part in sharding: moves a transaction to the owner of its first key, and has that node catch up.
+//! Session-level sharding: moves a transaction to the owner of its first key, and waits for that node to catch up.
 //!
 //! Routing is only an optimization. The server's triggers report a write that needs votes, and the commit is then
 //! intercepted as for a global commit scope.
@@ -72,7 +72,8 @@ struct Transaction {
     has_caught_up: bool,
     /// The transaction's node has caught up at least once.
     has_round: bool,
-    /// When it started without waiting for the other owners. Its commit must follow the commits before that time.
+    /// When the transaction started, if it did not wait for the other owners. Its commit must follow the commits before
+    /// that time.
     deferred: Option<Instant>,
     /// The transaction has written before its node had caught up.
     owes_wait: bool,
@@ -86,17 +87,17 @@ struct Transaction {
     /// The transaction stays on its node.
     is_bound: bool,
     imports_snapshot: bool,
-    /// The digest of the statement that chose its node.
+    /// The digest of the statement that chose the transaction's node.
     routed_by: Option<u64>,
-    /// The value that it has given to `synapsedb.shard_key`.
+    /// The value that the transaction has assigned to `synapsedb.shard_key`.
     key: Option<Vec<u8>>,
-    /// The rows that it locks while an agent of an earlier release is a member. They are written before the commit.
+    /// The rows that the transaction locks while a member runs an earlier release. They are written before the commit.
     claimed_rows: BTreeSet<String>,
     /// The transaction's computed SQL may have locked a distributed table.
     may_lock_tables: bool,
     /// The transaction may have locked any table against writes.
     records_table_locks: bool,
-    /// One of its statements names `setval`.
+    /// One of the transaction's statements names `setval`.
     sets_sequence: bool,
     /// Deferred triggers may be pending.
     has_deferred_triggers: bool,
@@ -109,9 +110,9 @@ struct Message {
     stage: Stage,
     has_noted_execute: bool,
     lock: primary_locks::Attempt,
-    /// If it is a CALL or DO, it must run in a transaction block, whose commit can be intercepted.
+    /// If the message is a CALL or DO, it must run in a transaction block, whose commit can be intercepted.
     wraps_routine: bool,
-    /// The statement that raises the error with which it fails.
+    /// The statement that raises the error with which the message fails.
     refusal: Option<String>,
     remote: remote::RemoteMessage,
 }
@@ -135,7 +136,7 @@ pub(crate) enum ShardWait {
     /// The end of a move of shards, after which the message is examined again.
     ShardMove,
     Remote(Wait),
-    /// The result of its advisory lock on the primary.
+    /// The result of the message's advisory lock request on the primary.
     Lock,
 }
 
@@ -265,7 +266,7 @@ impl ShardState {
         self.row_locks.end_transaction();
     }
 
-    /// Has the notifications of the channels that a query string listens to relayed from the other nodes.
+    /// Requests that other nodes relay the notifications of the channels on which a query string listens.
     pub(super) fn note_channels(&mut self, context: &SessionContext, text: &[u8]) {
         if !contains(text, b"listen") {
             return;

@@ -99,7 +99,7 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// The guard does not see the use of a cached plan.
+    /// Discards cached routine plans, because the guard does not detect the use of a cached plan.
     pub(super) fn discard_routine_plans(&mut self) {
         if self.server.routine_plans == RoutinePlans::Cached {
             self.server.routine_plans = RoutinePlans::Discarded;

@@ -297,7 +297,7 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Determines whether the statements after these need rounds of their own.
+    /// Determines whether later statements need catch-up rounds of their own.
     fn note_isolation(&mut self, demand: &Demand) {
         let transaction = &mut self.shards.transaction;
         if demand.events.ends {

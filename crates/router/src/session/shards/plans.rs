@@ -1,4 +1,4 @@
-//! Has the server resolve a statement by EXPLAIN in the client's transaction, while the client's message waits.
+//! Resolves a statement on the server by EXPLAIN in the client's transaction, while the client's message waits.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -6,7 +6,7 @@ use synapsedb_pg::sql::prepared_names::{self, Command};
 use synapsedb_pg::sql::traits::contains;
 use synapsedb_pg::sql::{commits, effects};
 
-/// The most texts of one session. A forgotten statement is assumed to lock any row.
+/// The maximum number of statement texts per session. A statement whose text is not kept is assumed to lock any row.
 const TEXTS_MAX: usize = 1000;
 
 /// The PREPARE statements of a session, by name.

@@ -42,7 +42,7 @@ pub(super) enum Attempt {
     None,
     /// The messages for the primary, and the parts of a query that will enclose their result.
     Due(Vec<u8>, [Vec<u8>; 2]),
-    /// That query.
+    /// The query that contains the primary's result.
     Done(Vec<u8>),
     Failed,
 }
@@ -66,8 +66,8 @@ impl PrimaryLocks {
         }
     }
 
-    /// The locks are kept until the primary shows the transaction's commit, because a statement that waits for them
-    /// there continues without a round.
+    /// Starts to release the locks. They are kept until the transaction's commit is visible on the primary, because a
+    /// statement that waits for them there continues without a catch-up round.
     pub(super) fn start_release(&mut self, context: &SessionContext) {
         let Some((holder, epoch)) = self.holder.take() else { return };
         let ((done, release), timeout) = (oneshot::channel(), context.worker.farewell());
@@ -154,7 +154,7 @@ impl ShardState {
 }
 
 impl Forwarder<'_, '_> {
-    /// Makes a Query or Bind wait if it tries a lock on another owner than the primary.
+    /// Makes a Query or Bind wait if it tries to take a lock on an owner other than the primary.
     pub(super) fn lock_wait(&mut self, tag: u8, length: usize) -> Option<ShardWait> {
         let (cluster, database) = (self.context.cluster(), &self.context.account.database);
         if !self.settings.effects.current().effects.has(&[Effect::AdvisoryLock])

@@ -24,7 +24,7 @@ const CURSORS_MAX: usize = 8;
 #[derive(Default)]
 pub(crate) struct Remote {
     backend: Option<(NodeId, u32)>,
-    /// The catalog of its node, unless the session has it from the wait for all owners.
+    /// The catalog of the transaction's node, unless the session has it from the wait for all owners.
     pub(super) catalog: Option<Arc<Catalog>>,
     /// The ticket for the whole transaction.
     pub(super) ticket: Option<Box<dyn Ticket>>,
@@ -85,7 +85,7 @@ impl From<Refusal> for Stop {
 }
 
 impl Remote {
-    /// Starts again if the transaction has moved.
+    /// Resets the state if the transaction has moved to another backend.
     pub(crate) fn follow(&mut self, server: &Connection) {
         let backend = Some((server.node(), server.cancel.pid()));
         if self.backend != backend {
