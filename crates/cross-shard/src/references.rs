@@ -83,7 +83,7 @@ pub(crate) struct Reference {
     pub(crate) system_columns: Vec<SystemColumn>,
 }
 
-/// The objects that a statement uses. All fields except the first two also cover the statement's views.
+/// The objects that a statement uses. The fields that [`Self::include`] merges also cover the statement's views.
 #[derive(Debug, Default)]
 pub(crate) struct References {
     pub(crate) all: Vec<Reference>,
