@@ -5,12 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{CommitStatus, Id};
+use synapsedb_core::outcome::Id;
+use synapsedb_core::outcome::report::Report;
 use synapsedb_core::version::VersionVector;
 
 use crate::peers::CallError;
+
+/// An SQL expression whose value changes whenever a server has ended all sessions, by a restart or by crash recovery.
+pub const SERVER_START: &str = include_str!("server_start.sql");
 
 /// The router's interface to replication. The methods may be called from any thread and any executor.
 pub trait ReplicationService: Send + Sync {
@@ -34,7 +38,18 @@ pub trait ReplicationService: Send + Sync {
         &'a self,
         node: NodeId,
         query: &'a OutcomeQuery,
-    ) -> BoxFuture<'a, Result<CommitStatus, CallError>>;
+    ) -> BoxFuture<'a, Result<Report, CallError>>;
+
+    /// How many members, including its origin, must have a commit that waits for other members.
+    fn quorum_size(&self) -> usize;
+
+    /// The epoch of this member's latest write permit, if a commit that waits for other members always waits for a
+    /// majority, so that no orphan among such commits has been acknowledged.
+    fn majority_epoch(&self) -> Option<Epoch>;
+
+    /// Waits briefly until a majority has every commit that the server of `node` had when it started, and returns
+    /// whether it does. `start` is the result of [`SERVER_START`] on that server.
+    fn confirm_start(&self, node: NodeId, start: String) -> BoxFuture<'_, bool>;
 
     /// Completes the wait of a commit that the agent of `node` canceled to release its locks. Returns whether the
     /// members have confirmed the commit of process `pid`; `false` immediately if another process canceled the wait.
@@ -149,4 +164,13 @@ pub struct OutcomeQuery {
     pub pid: u32,
     /// The time since its marker was sent.
     pub age_ms: u64,
+    /// The epoch of the permit under which the marker was sent, if its ID forbids a replay.
+    #[serde(default)]
+    pub sent_in: Option<Epoch>,
+    /// The backend has ended its wait for other members, so the commit is visible although the session exists.
+    #[serde(default)]
+    pub is_visible: bool,
+    /// The router cannot reach the agent of `origin`, so the queried agent also queries that agent.
+    #[serde(default)]
+    pub needs_relay: bool,
 }

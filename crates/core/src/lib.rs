@@ -12,6 +12,7 @@
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
 //! | | | [`certificates`], [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
+//! | | | [`unanswered`] |
 //! | **apply** | `(Command) -> Outcome` | [`configuration`], [`database`], [`job`], [`state`], [`zone`] |
 //!
 //! The other modules define shared types ([`ids`], [`lsn`], [`time`], [`version`], [`change`]) and track recent writes
@@ -61,6 +62,7 @@ pub mod switchover;
 pub mod term;
 pub mod time;
 pub mod two_phase;
+pub mod unanswered;
 pub mod verify;
 pub mod version;
 pub mod zone;

@@ -4,15 +4,19 @@
 //! A router adds a *commit marker* with a unique ID to a transaction that has written. Finding the marker in the WAL of
 //! the transaction's node proves the commit. Only the agent of that node can prove an abort, by establishing these
 //! facts in order ([`at_origin`]): the server session has ended, so it can write no more WAL; the WAL then ends at some
-//! LSN; the WAL has been read up to that LSN; and it did not contain the marker.
+//! LSN; the WAL has been read up to that LSN; and it did not contain the marker. [`report`] has the rules for a commit
+//! that waits for other members, and for a node that has been replaced.
 
+pub mod report;
+
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::NodeId;
+use crate::ids::{Epoch, NodeId};
 use crate::lsn::Lsn;
 
 /// The ID of a transaction, unique across all routers and their restarts.
@@ -23,12 +27,26 @@ pub struct Id(u128);
 impl Id {
     /// The width in bits of the transaction counter of one router run.
     const COUNT_BITS: u32 = 48;
+    /// A bit that no node ID uses.
+    const FORBIDS_REPLAY: u128 = 1 << 127;
 
     /// The ID of the transaction with this count. `life` is a random number that the router generates at startup.
     pub fn new(node: NodeId, life: u64, count: u64) -> Self {
         let count = count & ((1 << Self::COUNT_BITS) - 1);
         let life = u128::from(life) << Self::COUNT_BITS;
         Self(u128::from(node.get()) << 112 | life | u128::from(count))
+    }
+
+    /// The ID of a transaction that is discarded if it becomes an orphan, whatever its durability class. Its router can
+    /// then report its failure while its node is unreachable.
+    #[must_use]
+    pub fn forbidding_replay(self) -> Self {
+        Self(self.0 | Self::FORBIDS_REPLAY)
+    }
+
+    /// See [`Self::forbidding_replay`].
+    pub fn forbids_replay(self) -> bool {
+        self.0 & Self::FORBIDS_REPLAY != 0
     }
 
     /// The text form: 32 hexadecimal digits.
@@ -98,20 +116,23 @@ impl CommitDurability {
 }
 
 /// A transaction whose commit marker was read, which proves that it committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObservedCommit {
     /// The durability that the commit had to wait for.
     pub promise: CommitDurability,
     /// The transaction's commit LSN at its origin.
     pub lsn: Lsn,
+    /// The commit also had to wait until other members had applied it.
+    pub awaits_apply: bool,
+    /// The term with which the transaction is stamped.
+    pub term: Option<Epoch>,
 }
 
 /// The status of a transaction, as known to one agent or as finally determined.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitStatus {
-    /// The transaction committed.
-    Committed(ObservedCommit),
+    /// The transaction committed at this LSN of its origin.
+    Committed(Lsn),
     /// The transaction did not commit, and never will.
     Aborted,
     /// The outcome cannot be determined yet.
@@ -136,7 +157,7 @@ pub struct OriginFacts {
 /// The status that the agent of the transaction's node may report.
 pub fn at_origin(facts: &OriginFacts) -> CommitStatus {
     match facts.seen {
-        Some(seen) => CommitStatus::Committed(seen),
+        Some(seen) => CommitStatus::Committed(seen.lsn),
         None if facts.session_gone && facts.read >= facts.wal_end && facts.index_covers => {
             CommitStatus::Aborted
         }
@@ -172,9 +193,10 @@ impl Index {
         }
     }
 
-    /// Records the marker of a committed transaction.
+    /// Records the marker of a committed transaction. A transaction that is read again keeps its first record.
     pub fn note(&mut self, id: Id, seen: ObservedCommit, now_ms: u64) {
-        if self.seen.insert(id, seen).is_none() {
+        if let Entry::Vacant(entry) = self.seen.entry(id) {
+            entry.insert(seen);
             self.order.push_back((now_ms, id));
         }
         while let Some(&(at_ms, oldest)) = self.order.front() {

@@ -56,14 +56,17 @@ pub enum OrphanAction {
     Replay,
     /// The orphan is recorded and does not take effect.
     Discard,
-    /// The decision depends on orphans that may still arrive.
-    Wait,
 }
 
 impl Terms {
     /// Whether no term was ever recorded.
     pub fn is_unused(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// The term with this ID, unless it has been pruned or is not known yet.
+    pub fn get(&self, id: Epoch) -> Option<&Term> {
+        self.list.iter().find(|term| term.id == id)
     }
 
     /// The terms that have not ended.
@@ -149,7 +152,7 @@ impl Terms {
     /// Places the transaction at `lsn` that is stamped with term `id`. Up to `confirmed`, a majority is known to
     /// have had the term's transactions while its lease was valid, so no takeover can record an earlier end.
     pub fn place(&self, id: Epoch, lsn: Lsn, confirmed: Lsn) -> Placement {
-        match self.list.iter().find(|term| term.id == id).map(|term| (term.end, term.confirmed)) {
+        match self.get(id).map(|term| (term.end, term.confirmed)) {
             None if id > self.latest => Placement::Undecided,
             None => Placement::Within,
             Some((Some(end), _)) if lsn > end => Placement::Beyond,
@@ -172,19 +175,12 @@ pub fn may_end_at(
     voters.iter().filter(has).count() > voters.len() / 2
 }
 
-/// Decides on the first unresolved orphan of a term. A later orphan may have read an earlier one, so an orphan is
-/// replayed if it or any later orphan may have been acknowledged, and nothing is replayed after a discarded orphan.
-/// A prepared transaction follows only the orphans that committed before its PREPARE.
-pub fn dispose(
-    follows_discarded: bool,
-    acknowledged_ahead: bool,
-    is_complete: bool,
-) -> OrphanAction {
-    match (follows_discarded, acknowledged_ahead, is_complete) {
-        (true, _, _) | (false, false, true) => OrphanAction::Discard,
-        (false, true, _) => OrphanAction::Replay,
-        (false, false, false) => OrphanAction::Wait,
-    }
+/// Decides on the first unresolved orphan of a term. Only an orphan that was committed without a quorum is replayed:
+/// the client of any other may have been told that it failed, or may have found it absent and repeated it. A later
+/// orphan may have read an earlier one, so nothing is replayed after a discarded orphan. A prepared transaction follows
+/// only the orphans that committed before its PREPARE.
+pub fn dispose(follows_discarded: bool, is_replayable: bool) -> OrphanAction {
+    if is_replayable && !follows_discarded { OrphanAction::Replay } else { OrphanAction::Discard }
 }
 
 #[cfg(test)]
@@ -262,9 +258,8 @@ mod tests {
 
     #[test]
     fn an_orphan_never_survives_without_its_predecessors() {
-        assert_eq!(dispose(true, true, false), OrphanAction::Discard);
-        assert_eq!(dispose(false, true, false), OrphanAction::Replay);
-        assert_eq!(dispose(false, false, false), OrphanAction::Wait);
-        assert_eq!(dispose(false, false, true), OrphanAction::Discard);
+        assert_eq!(dispose(true, true), OrphanAction::Discard);
+        assert_eq!(dispose(false, true), OrphanAction::Replay);
+        assert_eq!(dispose(false, false), OrphanAction::Discard);
     }
 }

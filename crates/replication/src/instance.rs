@@ -56,6 +56,7 @@ pub(crate) fn create(
         flow: FlowControl::new(&mut registry),
         recent,
         positions: position::PositionSession::new(),
+        server_start: crate::monitoring::server_start::ServerStart::new(),
         publication: polled_changes::Publication::new(),
     });
     registry.register_collector(Box::new(lag::Metrics { parts: parts.clone() }));

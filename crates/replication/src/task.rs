@@ -108,6 +108,7 @@ fn start(parts: &Arc<Subsystems>, stop: &Shutdown) -> JoinSet<Result<()>> {
     position::serve(parts);
     super::monitoring::polled_changes::serve(parts);
     super::monitoring::late_transactions::serve(parts);
+    super::monitoring::server_start::serve(parts);
     verify::serve(comparisons);
     synapsedb_replica::this_node::gaps::serve(&recent.node);
     synapsedb_verification::obsolete::serve(&recent.node);
@@ -177,8 +178,11 @@ async fn publisher(parts: Arc<Subsystems>, stop: Shutdown) -> Result<()> {
             }
         };
         let before = writer.tail().end_lsn;
-        let published = publish::run(recent, &parts.durability, &mut writer, &mut decoding, &stop);
-        let Err(error) = published.await else {
+        let published = tokio::select! {
+            published = publish::run(recent, &parts.durability, &mut writer, &mut decoding, &stop) => published,
+            never = super::monitoring::server_start::confirm_in_advance(&parts) => match never {},
+        };
+        let Err(error) = published else {
             return Ok(());
         };
         if error.is::<guard::SafetyCheckError>() {

@@ -252,6 +252,7 @@ fn serve_peers(overview: &Arc<Overview>, workers: &Arc<Workers>) {
         route::schema_version::serve(&overview.cluster);
         route::snapshots::serve(&overview.cluster);
         route::terminations::serve(&overview.cluster);
+        route::quorum_waits::serve(&overview.cluster);
         stats::serve(overview, peers);
         session::drop_database::serve(workers, peers);
         servers::connection_limits::serve(workers, peers);

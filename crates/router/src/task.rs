@@ -564,18 +564,10 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
 
 /// Cancels a session's running statement, if the session exists and the key matches.
 async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
-    let target = {
-        let sessions = worker.sessions.borrow();
-        let entry = sessions.get(&pid).filter(|entry| entry.secret == key);
-        if let Some(entry) = entry {
-            entry.cancel_wait();
-        }
-        entry.and_then(|entry| entry.current.borrow().clone())
-    };
-    let Some(target) = target else { return };
-    if let Err(error) = target.send(&worker.servers).await {
-        let address = &target.address.tcp;
-        tracing::debug!("could not send a cancel request to {address}: {error}");
+    let entry = worker.sessions.borrow().get(&pid).filter(|entry| entry.secret == key).cloned();
+    if let Some(entry) = entry {
+        entry.cancel_wait();
+        crate::session::cancel::cancel_statement(worker, &entry).await;
     }
 }
 

@@ -7,7 +7,12 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-const SEEN: ObservedCommit = ObservedCommit { promise: CommitDurability::Local, lsn: Lsn(9) };
+const SEEN: ObservedCommit = ObservedCommit {
+    promise: CommitDurability::Local,
+    lsn: Lsn(9),
+    awaits_apply: false,
+    term: None,
+};
 
 fn id(count: u64) -> Id {
     Id::new(NodeId::new(3).unwrap(), 0x0123_4567_89ab_cdef, count)

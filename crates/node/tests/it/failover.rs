@@ -439,7 +439,7 @@ async fn a_frozen_server_blocks_neither_its_sessions_nor_logins_on_its_node() {
     let served = async {
         let (commit, setting) =
             tokio::join!(session.rows("commit"), unlike.rows("select current_setting('work_mem')"));
-        assert_eq!(commit.unwrap_err().code().unwrap().code(), "08007");
+        assert_eq!(commit.unwrap_err().code().unwrap().code(), "40001");
         assert_eq!(setting.unwrap(), ["5MB"]);
         assert_eq!(session.rows(COUNT).await.unwrap(), ["1"]);
         assert_eq!(router(&cluster, 1).session().await.rows(COUNT).await.unwrap(), ["2"]);

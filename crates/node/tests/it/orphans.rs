@@ -244,7 +244,7 @@ async fn cancel_quorum_wait(bank: &Bank, old: &Stalled<'_>, sql: &str) {
 const WAITS_FOR_QUORUM: &str = "wait_event = 'SyncRep' and usename = 'synapsedb'";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unacknowledged_quorum_orphan_survives_only_with_an_acknowledged_reader() {
+async fn quorum_orphan_is_discarded_together_with_its_readers() {
     let bank = Bank::start(3, |_| {}).await;
     // No client was notified that this transaction committed, so it is discarded even without a conflict.
     let old = bank.stall_primary().await;
@@ -260,23 +260,15 @@ async fn unacknowledged_quorum_orphan_survives_only_with_an_acknowledged_reader(
     assert_eq!(new.agent_server().value("select acknowledged from synapsedb.orphan").await, "f");
     assert_eq!(new.metric("synapsedb_orphans_unresolved", "").await, 0.0);
 
-    // A transaction in class local reads one whose wait was cancelled. Both survive, or neither does.
-    let reader = |entry: u32| {
-        format!("insert into ledger select id + 1, 4, 0 from ledger where id = {entry}")
-    };
+    // A transaction in class local has read one whose wait was cancelled, so it is discarded too, and reported.
     let old = bank.stall_primary().await;
     cancel_quorum_wait(&bank, &old, &deposit(2, 1, -30)).await;
-    bank.local_session(old.node).await.rows(&reader(2)).await.unwrap();
-    bank.replace(&old).await;
-    bank.restart(&old, &[REPLAYED, REPLAYED]).await;
-    bank.assert_books("70 100 100 100", "2 3").await;
-
-    let old = bank.stall_primary().await;
-    cancel_quorum_wait(&bank, &old, &deposit(4, 2, -30)).await;
-    bank.local_session(old.node).await.rows(&reader(4)).await.unwrap();
-    bank.endpoint(bank.replace(&old).await).sql(&deposit(6, 2, 5)).await;
+    let reader = "insert into ledger select id + 1, 4, 0 from ledger where id = 2";
+    bank.local_session(old.node).await.rows(reader).await.unwrap();
+    let new = bank.replace(&old).await;
     bank.restart(&old, &[DISCARDED, DISCARDED]).await;
-    bank.assert_books("70 105 100 100", "2 3 6").await;
+    bank.assert_books("100 100 100 100", "").await;
+    wait_unresolved(new, 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! The outcome reported for a COMMIT or an autocommit write whose server is killed meanwhile is correct on all nodes,
 //! and the session continues.
 
+mod histories;
 mod load;
 
 use std::sync::Arc;
@@ -27,7 +28,7 @@ async fn shared() -> Borrowed {
         for node in cluster.nodes() {
             node.configure("router.resolve_wait_ms", 30_000);
             node.configure("router.read_wait_ms", 60_000);
-            // Only in this class can a lost commit be reported as a success.
+            // Some tests make a commit wait although its marker has this class.
             node.configure("replication.durability.endpoint_class", "local");
         }
     };
@@ -141,14 +142,12 @@ async fn the_reported_outcome_of_an_interrupted_commit_is_correct() {
     };
     eprintln!("interrupted: committed {committed}, aborted {aborted}, unknown {unknown}");
     assert!(committed + aborted > 0.0, "nothing was interrupted, so that nothing is shown");
-    // A write by Query carries no marker.
-    let marked = told.count(|way, told| way != Way::Query && told == Told::Unknown);
-    // Only a transaction's own node can rule out its commit, and the router stops waiting for it at a failover.
+    let unknown = told.count(|_, told| told == Told::Unknown);
+    // In class `local`, only a transaction's own node can rule out its commit.
     let failovers = epoch().await - first_epoch;
-    let writers = ways.iter().filter(|way| **way != Way::Query).count();
     assert!(
-        marked <= failovers * writers,
-        "{marked} outcomes are unknown after {failovers} failovers"
+        unknown <= failovers * ways.len(),
+        "{unknown} outcomes are unknown after {failovers} failovers"
     );
     let lost = told.count(|_, told| told == Told::Lost);
     assert_eq!(lost, 0, "no agent was killed, and a connection of a client was lost: {counts}");
@@ -373,15 +372,13 @@ async fn a_commit_that_took_effect_is_reported_as_committed() {
     let said = wire.query("select 1").await.concat();
     assert!(said.contains("C=40001"), "{said}");
     assert_eq!(wire.query("rollback").await, ["C ROLLBACK", "Z I"]);
-    // A write by Query has no outcome marker.
     let (told, ()) = tokio::join!(wire.query("insert into late values (5)"), end_the_waiting(node));
-    assert!(told.concat().contains("C=08007"), "{told:?}");
-    // A transaction that required a quorum from its start is not reported as having reached that quorum.
+    assert_eq!(told[told.len() - 2..], ["C INSERT 0 1", "Z I"]);
+    // A transaction that required a quorum from its start succeeds once the other agents report it.
     session.batch_execute("begin; set local synchronous_commit = on").await.unwrap();
     session.batch_execute("insert into late values (6)").await.unwrap();
     let (told, ()) = tokio::join!(session.batch_execute("commit"), end_the_waiting(node));
-    let told = words(&told.unwrap_err());
-    assert!(told.contains("08007") && told.contains("may be discarded"), "{told}");
+    told.unwrap();
 
     set_standby(node, "\"synapsedb publisher\"").await;
     assert_eq!(session.rows("select count(*) from late").await.unwrap(), ["6"]);

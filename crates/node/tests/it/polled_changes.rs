@@ -54,6 +54,43 @@ async fn acknowledged_role_changes_survive_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commands_that_are_read_from_a_table_are_published_before_the_response() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = superuser(&bank, bank.endpoint(primary)).await;
+    let setup = "create sequence ticket; create table command (text text); create table queued (n int);
+        create function run() returns int language plpgsql as $$ declare next text; begin
+            for next in table command loop execute next; end loop; return 1; end $$;
+        create procedure run_and_commit() language plpgsql as $$ begin perform run(); commit; end $$";
+    endpoint.sql(setup).await;
+    let deferred = "create function later() returns trigger language plpgsql as $$ begin perform run(); return null; end $$;
+        create constraint trigger later after insert on queued initially deferred for each row execute function later()";
+    let extended = x([parse("", "select run()"), bind("", &[]), execute("", 0), sync()]);
+    let observer = primary.agent_server().session().await;
+    for (number, requests) in (1_i64..).zip([
+        vec![q("select run()")],
+        vec![extended],
+        vec![q("begin"), q("select run()"), q("commit")],
+        vec![q("call run_and_commit()")],
+        vec![q(deferred), q("insert into queued values (1)")],
+    ]) {
+        let commands = format!(
+            "delete from command; insert into command values ('create role stored_{number}'),
+                ('select setval(''ticket'', {number}0000000)')"
+        );
+        primary.agent_server().sql(&commands).await;
+        let (mut wire, _) = Wire::login(&endpoint, &[]).await;
+        for request in requests {
+            let response = request.on(&mut wire).await;
+            assert!(!response.iter().any(|it| it.starts_with(['E', 'N'])), "{response:?}");
+        }
+        let published = "select (select max(upto) / 10000000 from synapsedb.sequence_taken where sequence_name = 'ticket'),
+            (select count(*) from synapsedb.global_object where name ~ '^stored_')";
+        assert_eq!(observer.rows(published).await.unwrap(), [format!("{number}|{number}")]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn changes_in_an_additional_database_survive_a_failover() {
     let bank = Bank::start(3, |_| {}).await;
     let endpoint = superuser(&bank, bank.endpoint(bank.node(1))).await;
@@ -346,7 +383,6 @@ async fn a_blocked_role_change_does_not_affect_other_requests() {
         "select run('sel' || 'ect 1')".to_owned(),
         "insert into note values ('select 1'); select run(v) from note where v ~ 'select'"
             .to_owned(),
-        format!("insert into note values ('{}')", "v".repeat(1 << 20)),
     ] {
         let response = Wire::login(&endpoint, &[]).await.0.query(&sql).await;
         delayed.extend(response.into_iter().filter(|it| it.starts_with(['E', 'N'])));

@@ -3,6 +3,12 @@
 use super::lexer::{Kind, Lexer, is_any};
 use super::traits::contains;
 
+/// The verbs of the statements that define objects or privileges.
+const DEFINITIONS: &[&str] = &[
+    "create", "alter", "drop", "grant", "revoke", "comment", "security", "refresh", "import",
+    "reassign",
+];
+
 /// How the changes of a query string commit when it starts outside a transaction block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Commits {
@@ -104,6 +110,20 @@ pub fn texts(text: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Like [`texts`], with those parentheses.
 pub fn full_texts(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     statements(text).map(|words| &text[words.outer_start.unwrap_or(words.start)..words.end])
+}
+
+/// Whether the last transaction control statement of a query string leaves a block open; `None` if it has none.
+pub fn leaves_block_open(text: &[u8]) -> Option<bool> {
+    let effect = |words: Words<'_>| match words.ends() && !words.is(1, &["prepared"]) {
+        true => Some(words.chains()),
+        false => words.is(0, &["begin", "start"]).then_some(true),
+    };
+    statements(text).filter_map(effect).last()
+}
+
+/// Whether a query string has a statement that defines objects or privileges.
+pub fn has_definition(text: &[u8]) -> bool {
+    statements(text).any(|words| words.is(0, DEFINITIONS))
 }
 
 impl CommitPoint {
@@ -248,10 +268,6 @@ impl<'a> Words<'a> {
     fn commits(&self) -> Commits {
         const QUERIES: &[&str] = &["select", "with", "values", "table", "execute", "explain"];
         const CHANGES: &[&str] = &["insert", "update", "delete", "merge", "copy", "truncate"];
-        const DEFINITIONS: &[&str] = &[
-            "create", "alter", "drop", "grant", "revoke", "comment", "security", "refresh",
-            "import", "reassign",
-        ];
         if self.is(0, QUERIES) || self.is(0, CHANGES) {
             Commits::AtEnd
         } else if self.is(0, DEFINITIONS) {

@@ -261,8 +261,13 @@ impl Durability {
         reached(acknowledged, needed(state.active_nodes().count(), 0)).unwrap_or_default()
     }
 
+    /// Whether a majority of the voters has this node's transaction at `lsn` on disk.
+    pub fn has_majority(&self, lsn: Lsn) -> bool {
+        self.node.raft.state().active_nodes().count() == 1 || lsn <= self.majority_position()
+    }
+
     /// Whether a commit that waits for other members is never released before a majority has it.
-    pub(crate) fn always_awaits_majority(&self, state: &ClusterState) -> bool {
+    pub fn always_awaits_majority(&self, state: &ClusterState) -> bool {
         let (config, voters) = (self.config(), state.active_nodes().count());
         config.on_lost_quorum == OnLostQuorum::Block
             && needed(voters, usize::from(config.members)) > voters / 2

@@ -16,7 +16,8 @@ pub(crate) const PREFIX: &str = "synapsedb.endpoint";
 #[derive(Debug)]
 pub(super) struct EndpointMarks {
     pub(super) ranges: EndpointRanges,
-    is_in_range: bool,
+    /// The class of the ranges that contain the commit, if any.
+    enclosing: Option<CommitDurability>,
     marked: Option<CommitDurability>,
     /// Whether a marker names the class `applied`.
     is_applied_class: bool,
@@ -40,7 +41,7 @@ impl EndpointMarks {
     pub(super) fn load(path: &Path) -> Result<Self> {
         Ok(Self {
             ranges: EndpointRanges::load(path)?,
-            is_in_range: false,
+            enclosing: None,
             marked: None,
             is_applied_class: false,
             is_exempt: false,
@@ -53,14 +54,14 @@ impl EndpointMarks {
 
     /// A transaction begins in the stream.
     pub(super) fn begin(&mut self, commit_lsn: Lsn) {
-        (self.is_in_range, self.marked) = (self.ranges.contains(commit_lsn), None);
+        (self.enclosing, self.marked) = (self.ranges.class_at(commit_lsn), None);
         (self.is_applied_class, self.is_exempt, self.is_replay) = (false, false, false);
         (self.prepared_at, self.has_client_change, self.is_confirmation) = (None, false, false);
     }
 
     /// The transaction is the agent's own, so no range applies to it.
     pub(super) fn exempt(&mut self) {
-        (self.is_in_range, self.is_exempt) = (false, true);
+        (self.enclosing, self.is_exempt) = (None, true);
     }
 
     /// The transaction gets no stamp: it publishes a marker about an ended term, or is a global transaction.
@@ -87,7 +88,9 @@ impl EndpointMarks {
     /// Whether the session of the transaction may be waiting for other members.
     pub(super) fn may_wait(&self) -> bool {
         self.is_confirmation
-            || self.marked.map_or(self.is_in_range, |marked| marked == CommitDurability::Members)
+            || self
+                .marked
+                .map_or(self.enclosing.is_some(), |marked| marked == CommitDurability::Members)
     }
 
     /// Whether the session of the transaction may be waiting until other members have applied it. Peers then stop
@@ -96,9 +99,13 @@ impl EndpointMarks {
         self.is_applied_class || self.marked.is_none() && !self.is_exempt && self.has_client_change
     }
 
-    /// The weakest durability that the transaction may have committed with, or `None` for a direct write.
+    /// Whether the transaction has a marker, which shows its actual class.
+    pub(super) fn is_marked(&self) -> bool {
+        self.marked.is_some()
+    }
+
+    /// The durability that the transaction's session has selected, or `None` for a direct write.
     pub(super) fn promise(&self) -> Option<CommitDurability> {
-        // A range also encloses concurrent direct writes, which may have been acknowledged in any class.
-        self.marked.or(self.is_in_range.then_some(CommitDurability::Local))
+        self.marked.or(self.enclosing)
     }
 }

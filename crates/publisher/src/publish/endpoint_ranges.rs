@@ -15,10 +15,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::outcome::CommitDurability;
 use synapsedb_replica::this_node::ThisNode;
 use synapsedb_spool::SpoolError;
 
-/// The prefix of the messages. Their content is `open <pid> <Unix time in microseconds>` or `close <pid>`.
+/// The prefix of the messages. Their content is `open <pid> <Unix time in microseconds> <synchronous_commit>` or
+/// `close <pid>`.
 pub(super) const PREFIX: &str = "synapsedb.bracket";
 
 /// How often the sessions of open ranges are checked.
@@ -65,6 +67,9 @@ struct EndpointRange {
     opened_unix_us: u64,
     start: Lsn,
     end: Option<Lsn>,
+    /// The session's commits wait for other members, unless its request selects another class.
+    #[serde(default)]
+    awaits_members: bool,
 }
 
 impl EndpointRanges {
@@ -121,17 +126,28 @@ impl EndpointRanges {
         if let (Some("open"), Some(time)) = (verb, time)
             && !self.list.iter().any(|range| range.start == lsn)
         {
-            self.list.push(EndpointRange { pid, opened_unix_us: time, start: lsn, end: None });
+            let awaits_members =
+                words.next().map(CommitDurability::of) == Some(CommitDurability::Members);
+            self.list.push(EndpointRange {
+                pid,
+                opened_unix_us: time,
+                start: lsn,
+                end: None,
+                awaits_members,
+            });
         }
         self.save()
     }
 
-    /// Whether a commit record at this position is inside a range.
-    pub(super) fn contains(&self, commit_lsn: Lsn) -> bool {
+    /// The strongest class of the ranges that contain a commit record at this position. A commit that waits for other
+    /// members must not be replayed because another session's range encloses it too.
+    pub(super) fn class_at(&self, commit_lsn: Lsn) -> Option<CommitDurability> {
         // The position of a message is the end of its record.
-        self.list
-            .iter()
-            .any(|range| range.start <= commit_lsn && range.end.is_none_or(|end| commit_lsn < end))
+        let contains = |range: &&EndpointRange| {
+            range.start <= commit_lsn && range.end.is_none_or(|end| commit_lsn < end)
+        };
+        let awaits_members = self.list.iter().filter(contains).map(|it| it.awaits_members).max()?;
+        Some(if awaits_members { CommitDurability::Members } else { CommitDurability::Local })
     }
 
     /// Closes the ranges of sessions that have ended, and prunes those that end before `durable`.
@@ -214,13 +230,14 @@ mod tests {
         let mut ranges = EndpointRanges::load(&path).unwrap();
         ranges.message(Lsn(10), b"open 7 1").unwrap();
         ranges.message(Lsn(20), b"close 7").unwrap();
-        ranges.message(Lsn(30), b"open 7 2").unwrap();
+        ranges.message(Lsn(30), b"open 7 2 on").unwrap();
         let mut ranges = EndpointRanges::load(&path).unwrap();
         for (lsn, content) in [(20, "close 7"), (22, "open 8"), (30, "open 7 2"), (35, "close 8")] {
             ranges.message(Lsn(lsn), content.as_bytes()).unwrap();
         }
-        let enclosed = [9, 10, 19, 20, 25, 40].map(|lsn| ranges.contains(Lsn(lsn)));
-        assert_eq!(enclosed, [false, true, true, false, false, true]);
+        let enclosed = [9, 10, 19, 20, 25, 40].map(|lsn| ranges.class_at(Lsn(lsn)));
+        let (local, members) = (Some(CommitDurability::Local), Some(CommitDurability::Members));
+        assert_eq!(enclosed, [None, local, local, None, None, members]);
         assert_eq!(ranges.list.len(), 2);
     }
 }

@@ -34,7 +34,6 @@ use synapsedb_core::durability::Class;
 use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{CommitDurability, Id};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::replication::{Event, Stream};
@@ -264,7 +263,7 @@ struct Publisher<'a> {
     /// Whether the transaction's current rows concern only this node.
     is_paused: bool,
     /// The markers of the open transaction.
-    marks: Vec<(Id, CommitDurability)>,
+    marks: Vec<outcome::Mark>,
     endpoint: EndpointMarks,
     settings: SettingsMessages,
     /// The rechecks for local writes that a concurrent remote transaction may have missed.

@@ -21,13 +21,18 @@ impl Publisher<'_> {
         if let Some(lsn) = self.endpoint.prepared_at {
             return self.spool(&Marker::PreparedStamp(term.id, lsn).encode());
         }
-        let acknowledgment = match promise {
+        let awaits_majority =
+            promise == CommitDurability::Members && self.durability.always_awaits_majority(&state);
+        let acknowledgment = match (awaits_majority, self.endpoint.is_marked()) {
             _ if self.endpoint.is_replay => Acknowledgment::Replay,
-            CommitDurability::Members if self.durability.always_awaits_majority(&state) => {
-                Acknowledgment::Impossible
+            (true, true) => Acknowledgment::Impossible,
+            (true, false) => Acknowledgment::Unexpected,
+            (false, _) if self.marks.iter().any(|mark| mark.id.forbids_replay()) => {
+                Acknowledgment::Unexpected
             }
-            CommitDurability::Members | CommitDurability::Local => Acknowledgment::Possible,
+            (false, _) => Acknowledgment::Possible,
         };
+        self.marks.iter_mut().for_each(|mark| mark.term = Some(term.id));
         self.spool(&Marker::Stamp(term.id, acknowledgment).encode())
     }
 

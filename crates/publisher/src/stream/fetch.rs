@@ -14,7 +14,6 @@ use synapsedb_core::backoff::Backoff;
 use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::{CommitDurability, Id};
 use synapsedb_core::source::{self, Candidate};
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput;
@@ -245,7 +244,7 @@ async fn receive(
                 if !recent.node.writes.is_idle() { tick.stir(); }
             }
             tail = synced(&mut syncing) => {
-                answers.synced(recent, &tail?);
+                answers.synced(recent, origin, &tail?);
                 answers.send(recent, &mut stream).await?;
             }
             _ = visible.changed(), if answers.hurry() == Class::Applied => {
@@ -293,8 +292,9 @@ struct AckState {
 }
 
 impl AckState {
-    fn synced(&mut self, recent: &RecentWrites, tail: &Tail) {
+    fn synced(&mut self, recent: &RecentWrites, origin: NodeId, tail: &Tail) {
         self.now.durable = tail.commit_lsn;
+        recent.outcomes.note_synced(origin, tail.commit_lsn);
         recent.node.metrics.spool_syncs.inc();
     }
 
@@ -348,7 +348,7 @@ fn append(
     recent: &RecentWrites,
     writer: &mut Writer,
     buffer: &mut BytesMut,
-    marks: &mut Vec<(Id, CommitDurability)>,
+    marks: &mut Vec<outcome::Mark>,
     origin: NodeId,
 ) -> Result<BufferSummary> {
     let refused = || format!("could not append a frame of node {origin} to the spool");
@@ -392,9 +392,6 @@ fn append(
         recent.node.metrics.fetched_bytes.inc_by(frame.len() as u64);
         let check = |frame: &Frame| {
             readable(frame)?;
-            if frame.is_first() {
-                marks.clear();
-            }
             outcome::collect(frame, marks);
             Ok(())
         };

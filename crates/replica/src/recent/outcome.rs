@@ -1,6 +1,7 @@
 //! Determines the outcome of transactions whose COMMIT was interrupted. Tracks the routers' commit markers from the
 //! local WAL and from the peers' streams, and responds to queries for a marker.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,8 +9,9 @@ use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::OutcomeQuery;
-use synapsedb_core::ids::NodeId;
+use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::outcome::report::{self, AbsenceFacts, CommitFacts, Report};
 use synapsedb_core::outcome::{
     CommitDurability, CommitStatus, Id, Index, ObservedCommit, OriginFacts, at_origin,
 };
@@ -19,6 +21,7 @@ use synapsedb_pg::pgoutput;
 use synapsedb_spool::{Frame, Header};
 
 use super::RecentWrites;
+use crate::terms::marker::Marker;
 use crate::this_node::clock;
 
 /// The prefix of the markers.
@@ -37,9 +40,25 @@ const ON_THE_WAY_MS: u64 = 3 * ANSWER_WITHIN.as_millis() as u64;
 /// The start of this process on the index's clock. The offset keeps earlier times representable.
 const BEGINNING_MS: u64 = 1 << 40;
 
+/// How long an agent waits for the origin on behalf of a router, which waits for this agent's own report meanwhile.
+const RELAY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// A marker of a transaction that is being read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// The marker's ID.
+    pub id: Id,
+    /// The term with which the transaction is stamped, once the stamp has been read.
+    pub term: Option<Epoch>,
+    promise: CommitDurability,
+    awaits_apply: bool,
+}
+
 /// The markers that were seen here.
 pub struct Outcomes {
     index: Mutex<Index>,
+    /// For every other origin, the last transaction that is durable in the local spool.
+    synced: Mutex<BTreeMap<NodeId, Lsn>>,
     begun: Instant,
     keep_ms: u64,
     /// The commit time of the first transaction that the local spool held at startup.
@@ -54,6 +73,7 @@ impl Outcomes {
     pub(crate) fn new(count_max: usize, keep_ms: u64) -> Self {
         Self {
             index: Mutex::new(Index::new(count_max.max(1), keep_ms, BEGINNING_MS)),
+            synced: Mutex::default(),
             begun: Instant::now(),
             keep_ms,
             spool_begins: Mutex::new(None),
@@ -67,27 +87,39 @@ impl Outcomes {
     }
 
     /// Records that a transaction with these markers has committed.
-    pub fn note(&self, lsn: Lsn, marks: &mut Vec<(Id, CommitDurability)>) {
+    pub fn note(&self, lsn: Lsn, marks: &mut Vec<Mark>) {
         if marks.is_empty() {
             return;
         }
         let (now_ms, mut index) = (self.now_ms(), self.index.lock());
-        for (id, promise) in marks.drain(..) {
-            index.note(id, ObservedCommit { promise, lsn }, now_ms);
+        for Mark { id, term, promise, awaits_apply } in marks.drain(..) {
+            index.note(id, ObservedCommit { promise, lsn, awaits_apply, term }, now_ms);
         }
     }
 
-    /// Records the markers of a frame that is read at startup.
-    pub(crate) fn reread(&self, frame: &Frame, header: &Header, is_own: bool) {
+    /// Records that the spool of another node is durable up to the transaction at `lsn`.
+    pub fn note_synced(&self, origin: NodeId, lsn: Lsn) {
+        self.synced.lock().insert(origin, lsn);
+    }
+
+    /// Records the markers of a frame that is read at startup. `marks` has those of the transaction's earlier frames.
+    pub(crate) fn reread(
+        &self,
+        frame: &Frame,
+        header: &Header,
+        is_own: bool,
+        marks: &mut Vec<Mark>,
+    ) {
         if is_own {
             let mut begins = self.spool_begins.lock();
             begins.get_or_insert(header.commit_time);
         }
         let age_ms = age_ms(header.commit_time);
         if age_ms <= self.keep_ms.saturating_mul(2) {
-            let mut marks = Vec::new();
-            collect(frame, &mut marks);
-            self.note(header.commit_lsn, &mut marks);
+            collect(frame, marks);
+            if frame.is_last() {
+                self.note(header.commit_lsn, marks);
+            }
         }
     }
 
@@ -107,23 +139,42 @@ impl Outcomes {
 
     /// Looks up a marker, and whether the index covers transactions of this age.
     fn look(&self, question: &OutcomeQuery, asked: Instant) -> (Option<ObservedCommit>, bool) {
+        let (sent_ms, index) = (self.sent_ms(question, asked), self.index.lock());
+        (index.get(question.id), index.covers(sent_ms))
+    }
+
+    /// A time on the index's clock before the marker was sent.
+    fn sent_ms(&self, question: &OutcomeQuery, asked: Instant) -> u64 {
         let waited_ms = asked.elapsed().as_millis() as u64;
         let age_ms = question.age_ms.saturating_add(waited_ms).saturating_add(ON_THE_WAY_MS);
-        let (now_ms, index) = (self.now_ms(), self.index.lock());
-        (index.get(question.id), index.covers(now_ms.saturating_sub(age_ms)))
+        self.now_ms().saturating_sub(age_ms)
     }
 }
 
 /// Decodes a stream message as a marker, if it is one.
-pub fn mark(raw: &[u8]) -> Option<(Id, CommitDurability)> {
+pub fn mark(raw: &[u8]) -> Option<Mark> {
     let content = pgoutput::logical_content(raw, PREFIX)?;
     let (id, synchronous_commit) = std::str::from_utf8(content).ok()?.split_once(' ')?;
-    Some((id.parse().ok()?, CommitDurability::of(synchronous_commit)))
+    Some(Mark {
+        id: id.parse().ok()?,
+        term: None,
+        promise: CommitDurability::of(synchronous_commit),
+        awaits_apply: synchronous_commit == "remote_apply",
+    })
 }
 
-/// Adds the markers of a frame.
-pub fn collect(frame: &Frame, marks: &mut Vec<(Id, CommitDurability)>) {
-    marks.extend(frame.message_slices().filter_map(mark));
+/// Adds the markers of a frame to those of the transaction's earlier frames. The stamp is the last message.
+pub fn collect(frame: &Frame, marks: &mut Vec<Mark>) {
+    if frame.is_first() {
+        marks.clear();
+    }
+    let mut last = None;
+    marks.extend(frame.message_slices().inspect(|raw| last = Some(*raw)).filter_map(mark));
+    if !marks.is_empty()
+        && let Some(Marker::Stamp(term, _)) = last.and_then(Marker::decode)
+    {
+        marks.iter_mut().for_each(|mark| mark.term = Some(term));
+    }
 }
 
 fn age_ms(commit_time: Timestamp) -> u64 {
@@ -137,32 +188,91 @@ pub fn serve(recent: &Arc<RecentWrites>) {
     });
 }
 
-/// Returns a transaction's commit status, as far as this agent knows it.
-async fn answer(recent: &RecentWrites, question: &OutcomeQuery) -> CommitStatus {
-    let asked = Instant::now();
-    if let (Some(seen), _) = recent.outcomes.look(question, asked) {
-        return CommitStatus::Committed(seen);
+/// Reports what this agent knows about a transaction.
+async fn answer(recent: &RecentWrites, question: &OutcomeQuery) -> Report {
+    let (asked, own) = (Instant::now(), &recent.node.identity);
+    if (question.origin, question.incarnation) == (own.node, own.incarnation) {
+        return answer_as_origin(recent, question, asked).await;
     }
-    let own = &recent.node.identity;
-    if (question.origin, question.incarnation) != (own.node, own.incarnation) {
-        return CommitStatus::Unknown;
+    let mut is_visible_at_origin = false;
+    if question.needs_relay {
+        let relayed = OutcomeQuery { needs_relay: false, ..question.clone() };
+        match recent.node.peers.call_json(question.origin, SERVICE, &relayed, RELAY_TIMEOUT).await {
+            Ok(Report::Aborted) => return Report::Aborted,
+            Ok(Report::Committed(commit)) => is_visible_at_origin = commit.is_final,
+            Ok(Report::Unknown) | Err(_) => {}
+        }
     }
+    let spool = recent.spools.get(question.origin).filter(|(of, _)| *of == question.incarnation);
+    let Some((_, spool)) = spool else { return Report::Unknown };
+    // The markers of a transaction are recorded before it becomes visible in the spool.
+    let received = *spool.tail_watch().borrow();
+    let has_all_markers = recent.outcomes.sent_ms(question, asked) > BEGINNING_MS
+        || recent.rebuilt.borrow().contains(&question.origin)
+            && spool.first_available() == Lsn::ZERO;
+    match (recent.outcomes.look(question, asked), question.sent_in) {
+        ((Some(commit), _), _) => report_commit(recent, question, commit, is_visible_at_origin),
+        ((None, index_covers), Some(sent_in)) => {
+            let state = recent.node.raft.state();
+            let facts = AbsenceFacts {
+                id: question.id,
+                origin: (question.origin, question.incarnation),
+                sent_in,
+                epoch: state.epoch,
+                received,
+                index_covers: index_covers && has_all_markers,
+            };
+            report::of_absence(&facts, &state.terms)
+        }
+        ((None, _), None) => Report::Unknown,
+    }
+}
+
+async fn answer_as_origin(
+    recent: &RecentWrites,
+    question: &OutcomeQuery,
+    asked: Instant,
+) -> Report {
     let looked = async {
+        if question.is_visible {
+            return Ok((CommitStatus::Unknown, true));
+        }
         let wal_end = end_after(recent, question.pid).await?;
-        let Some(wal_end) = wal_end else { return Ok(CommitStatus::Unknown) };
+        let Some(wal_end) = wal_end else { return Ok((CommitStatus::Unknown, false)) };
         recent.wait_decoded(wal_end, ANSWER_WITHIN).await?;
         let (seen, index_covers) = recent.outcomes.look(question, asked);
         let facts = OriginFacts { session_gone: true, wal_end, read: wal_end, seen, index_covers };
-        anyhow::Ok(at_origin(&facts))
+        anyhow::Ok((at_origin(&facts), true))
     };
-    match tokio::time::timeout(ANSWER_WITHIN, looked).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => {
+    let looked = tokio::time::timeout(ANSWER_WITHIN, looked).await;
+    let (status, is_visible) =
+        looked.context("timeout").and_then(|looked| looked).unwrap_or_else(|error| {
             tracing::debug!("the outcome of a transaction is not known yet: {error:#}");
-            CommitStatus::Unknown
-        }
-        Err(_) => CommitStatus::Unknown,
+            (CommitStatus::Unknown, false)
+        });
+    match recent.outcomes.look(question, asked) {
+        (Some(commit), _) => report_commit(recent, question, commit, is_visible),
+        (None, _) if status == CommitStatus::Aborted => Report::Aborted,
+        (None, _) => Report::Unknown,
     }
+}
+
+fn report_commit(
+    recent: &RecentWrites,
+    question: &OutcomeQuery,
+    commit: ObservedCommit,
+    is_visible_at_origin: bool,
+) -> Report {
+    let synced = recent.outcomes.synced.lock().get(&question.origin).copied();
+    let facts = CommitFacts {
+        id: question.id,
+        commit,
+        synced: synced.unwrap_or_default(),
+        applied: recent.node.applied.visible().get(question.origin),
+        confirmed: commit.term.map_or(Lsn::ZERO, |term| recent.terms.confirmed(term)),
+        is_visible_at_origin,
+    };
+    report::of_commit(&facts, &recent.node.raft.state().terms)
 }
 
 /// The end of the local WAL after session `pid` has exited; `None` while the session exists.
@@ -194,17 +304,17 @@ pub async fn ask(
     recent: &Arc<RecentWrites>,
     node: NodeId,
     question: &OutcomeQuery,
-) -> Result<CommitStatus, CallError> {
+) -> Result<Report, CallError> {
     if node == recent.node.identity.node {
         let (asked, question) = (recent.clone(), question.clone());
-        let Some(runtime) = &recent.outcomes.runtime else { return Ok(CommitStatus::Unknown) };
+        let Some(runtime) = &recent.outcomes.runtime else { return Ok(Report::Unknown) };
         let answered = runtime.spawn(async move { answer(&asked, &question).await });
-        return Ok(answered.await.unwrap_or(CommitStatus::Unknown));
+        return Ok(answered.await.unwrap_or(Report::Unknown));
     }
     let body = serde_json::to_vec(question).unwrap_or_default();
     let within = 2 * ANSWER_WITHIN;
     let answer = recent.node.peers.call_within(node, SERVICE, body.into(), within).await?;
-    Ok(serde_json::from_slice(&answer).unwrap_or(CommitStatus::Unknown))
+    Ok(serde_json::from_slice(&answer).unwrap_or(Report::Unknown))
 }
 
 #[cfg(test)]
@@ -228,11 +338,14 @@ mod tests {
     fn only_router_messages_are_markers() {
         let id = Id::new(NodeId::new(2).unwrap(), 3, 4);
         let content = format!("{id} local");
-        assert_eq!(mark(&message(1, PREFIX, &content)), Some((id, CommitDurability::Local)));
-        assert_eq!(
-            mark(&message(1, PREFIX, &format!("{id} on"))),
-            Some((id, CommitDurability::Members))
-        );
+        for (class, promise, awaits_apply) in [
+            ("local", CommitDurability::Local, false),
+            ("on", CommitDurability::Members, false),
+            ("remote_apply", CommitDurability::Members, true),
+        ] {
+            let decoded = mark(&message(1, PREFIX, &format!("{id} {class}")));
+            assert_eq!(decoded, Some(Mark { id, term: None, promise, awaits_apply }));
+        }
         for (flags, prefix, content) in [
             (0, PREFIX, content.as_str()),
             (1, "synapsedb.flush", &content),
@@ -250,7 +363,16 @@ mod tests {
         let outcomes = Outcomes::new(10, 60_000);
         let id = Id::new(NodeId::new(1).unwrap(), 1, 1);
         let (origin, incarnation) = (NodeId::new(1).unwrap(), Incarnation(1));
-        let question = OutcomeQuery { id, origin, incarnation, pid: 1, age_ms: 1_000 };
+        let question = OutcomeQuery {
+            id,
+            origin,
+            incarnation,
+            pid: 1,
+            age_ms: 1_000,
+            sent_in: None,
+            is_visible: false,
+            needs_relay: false,
+        };
         let asked = Instant::now();
         assert_eq!(outcomes.look(&question, asked), (None, false));
         outcomes.filled();
@@ -260,8 +382,9 @@ mod tests {
         assert_eq!(outcomes.look(&question, asked), (None, true));
         let older = OutcomeQuery { age_ms: 100_000, ..question.clone() };
         assert_eq!(outcomes.look(&older, asked), (None, false));
-        outcomes.note(Lsn(7), &mut vec![(id, CommitDurability::Local)]);
-        let seen = ObservedCommit { promise: CommitDurability::Local, lsn: Lsn(7) };
+        let (promise, awaits_apply, term) = (CommitDurability::Local, false, None);
+        outcomes.note(Lsn(7), &mut vec![Mark { id, term, promise, awaits_apply }]);
+        let seen = ObservedCommit { promise, lsn: Lsn(7), awaits_apply, term };
         assert_eq!(outcomes.look(&question, asked), (Some(seen), true));
     }
 }

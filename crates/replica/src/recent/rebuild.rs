@@ -180,7 +180,7 @@ async fn read_spool(
     let mut reader = spool.reader_after(spool.first_available())?;
     let mut by_raw: HashMap<Bytes, Option<TrackedRelation>> = HashMap::new();
     let mut current: HashMap<u32, Bytes> = HashMap::new();
-    let mut open: Option<Header> = None;
+    let (mut open, mut marks): (Option<Header>, _) = (None, Vec::new());
     while let Some(frame) = reader.try_next()? {
         recent.node.activity.rebuilt_frames.fetch_add(1, Ordering::Relaxed);
         if let Some(header) = recent.header(origin, &frame) {
@@ -206,7 +206,7 @@ async fn read_spool(
             current.insert(relation_id(&raw), copy);
         }
         let Some(header) = &open else { continue };
-        recent.outcomes.reread(&frame, header, is_own);
+        recent.outcomes.reread(&frame, header, is_own, &mut marks);
         let side = match header.commit_lsn <= part.decoded {
             true => WriteSource::Known,
             false => WriteSource::Remote,

@@ -16,6 +16,9 @@ pub const REVERT_ORIGIN: &str = "synapsedb_revert";
 pub enum Acknowledgment {
     /// The client may have received a successful commit.
     Possible,
+    /// The router expected the commit to wait for a majority, so it is never replayed. But stored code may have chosen
+    /// class `local`, and a bracket also encloses the commits of other sessions.
+    Unexpected,
     /// Only an error: the commit waited for a majority, which an orphan has not reached in time.
     Impossible,
     /// There is no client: the agent used the transaction to resolve another orphan, which the next primary repeats.
@@ -44,6 +47,7 @@ impl Marker {
         match self {
             Self::Stamp(term, Acknowledgment::Possible) => format!("local {term}"),
             Self::Stamp(term, Acknowledgment::Impossible) => format!("quorum {term}"),
+            Self::Stamp(term, Acknowledgment::Unexpected) => format!("quorum {term} expected"),
             Self::Stamp(term, Acknowledgment::Replay) => format!("replay {term}"),
             Self::PreparedStamp(term, lsn) => format!("prepared {term} {lsn}"),
             Self::Endpoint => "endpoint 0".to_owned(),
@@ -64,6 +68,9 @@ impl Marker {
         let (kind, term) = (words.next()?, Epoch(words.next()?.parse().ok()?));
         match kind {
             "local" => Some(Self::Stamp(term, Acknowledgment::Possible)),
+            "quorum" if words.next().is_some() => {
+                Some(Self::Stamp(term, Acknowledgment::Unexpected))
+            }
             "quorum" => Some(Self::Stamp(term, Acknowledgment::Impossible)),
             "replay" => Some(Self::Stamp(term, Acknowledgment::Replay)),
             "prepared" => Some(Self::PreparedStamp(term, words.next()?.parse().ok()?)),
@@ -84,6 +91,7 @@ mod tests {
         for marker in [
             Marker::Stamp(Epoch(7), Acknowledgment::Possible),
             Marker::Stamp(Epoch(8), Acknowledgment::Impossible),
+            Marker::Stamp(Epoch(8), Acknowledgment::Unexpected),
             Marker::Stamp(Epoch(9), Acknowledgment::Replay),
             Marker::PreparedStamp(Epoch(9), Lsn(1 << 33)),
             Marker::Endpoint,

@@ -107,6 +107,11 @@ impl TermTracker {
         self.node.taken_over.load(Ordering::Acquire) == epoch.0
     }
 
+    /// The epoch of this member's latest permit.
+    pub fn permitted_epoch(&self) -> Epoch {
+        Epoch(self.node.taken_over.load(Ordering::Acquire))
+    }
+
     /// Records that a majority has acknowledged this node's own stream up to `lsn`.
     pub fn own_stream_replicated(&self, lsn: Lsn) {
         self.replicated.fetch_max(lsn.0, Ordering::AcqRel);
@@ -116,6 +121,12 @@ impl TermTracker {
     /// Records a position that another member has confirmed.
     pub fn confirmed_by_peer(&self, term: Epoch, lsn: Lsn) {
         self.confirmed.advance(term, lsn);
+    }
+
+    /// The position up to which a term's transactions are known to lie within it.
+    pub(crate) fn confirmed(&self, term: Epoch) -> Lsn {
+        self.confirm();
+        self.confirmed.of(term)
     }
 
     /// Follows the confirmed position of each term.

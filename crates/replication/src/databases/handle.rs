@@ -17,7 +17,7 @@ use synapsedb_core::database::lag::NodeLags;
 use synapsedb_core::database::reconcile::Phase;
 use synapsedb_core::database::{DatabaseId, DatabasePositions};
 use synapsedb_core::ids::{Epoch, NodeId};
-use synapsedb_core::outcome::CommitStatus;
+use synapsedb_core::outcome::report::Report;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::sql::statement::DatabaseCommand;
 use tokio::time::timeout;
@@ -291,12 +291,29 @@ impl ReplicationService for Database {
         &'a self,
         node: NodeId,
         query: &'a OutcomeQuery,
-    ) -> BoxFuture<'a, Result<CommitStatus, CallError>> {
+    ) -> BoxFuture<'a, Result<Report, CallError>> {
         Box::pin(async move {
             match self.replication().await {
                 Ok(replication) => replication.outcome(node, query).await,
-                Err(_) => Ok(CommitStatus::Unknown),
+                Err(_) => Ok(Report::Unknown),
             }
+        })
+    }
+
+    fn quorum_size(&self) -> usize {
+        self.manager.main.quorum_size()
+    }
+
+    fn majority_epoch(&self) -> Option<Epoch> {
+        self.manager.main.majority_epoch()
+    }
+
+    fn confirm_start(&self, node: NodeId, start: String) -> BoxFuture<'_, bool> {
+        // All members have every commit of a suspended database.
+        let instance = self.entry.instance();
+        Box::pin(async move {
+            let Some(instance) = instance else { return true };
+            instance.replication.confirm_start(node, start).await
         })
     }
 

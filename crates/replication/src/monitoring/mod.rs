@@ -11,6 +11,7 @@ pub(crate) mod orphan_periods;
 pub(crate) mod polled_changes;
 pub(crate) mod position;
 pub(crate) mod probe;
+pub(crate) mod server_start;
 mod shards;
 pub(crate) mod status;
 mod takeover;
@@ -30,9 +31,9 @@ use synapsedb_cluster::replication_service::{
 };
 use synapsedb_cluster::transaction_service::TransactionService;
 use synapsedb_core::durability::Class;
-use synapsedb_core::ids::{Incarnation, NodeId};
+use synapsedb_core::ids::{Epoch, Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::outcome::CommitStatus;
+use synapsedb_core::outcome::report::Report;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::client::Client;
 use synapsedb_publisher::durability::Durability;
@@ -58,6 +59,7 @@ pub(crate) struct Subsystems {
     pub(crate) two_phase: Arc<TwoPhase>,
     pub(crate) positions: position::PositionSession,
     pub(crate) publication: polled_changes::Publication,
+    pub(crate) server_start: server_start::ServerStart,
     pub(crate) flow: Arc<flow_control::FlowControl>,
 }
 
@@ -271,8 +273,22 @@ impl ReplicationService for Handle {
         &'a self,
         node: NodeId,
         query: &'a OutcomeQuery,
-    ) -> BoxFuture<'a, Result<CommitStatus, CallError>> {
+    ) -> BoxFuture<'a, Result<Report, CallError>> {
         Box::pin(outcome::ask(&self.parts.recent, node, query))
+    }
+
+    fn quorum_size(&self) -> usize {
+        self.parts.durability.status().members_needed
+    }
+
+    fn majority_epoch(&self) -> Option<Epoch> {
+        let (recent, state) = (&self.parts.recent, self.parts.recent.node.raft.state());
+        (state.terms.has_open() && self.parts.durability.always_awaits_majority(&state))
+            .then(|| recent.terms.permitted_epoch())
+    }
+
+    fn confirm_start(&self, node: NodeId, start: String) -> BoxFuture<'_, bool> {
+        Box::pin(server_start::confirm(&self.parts, node, start))
     }
 
     fn confirm_commit(&self, node: NodeId, pid: u32) -> BoxFuture<'_, bool> {

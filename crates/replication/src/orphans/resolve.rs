@@ -143,13 +143,9 @@ impl Resolver<'_> {
                     return Ok(());
                 }
             }
-            if !pending.is_empty() {
-                let is_complete =
-                    has_departed || finished_at.is_some() || self.has_applied_all(term).await;
-                if !self.try_resolve(term, &spool, &pending, is_complete).await? {
-                    self.is_waiting = true;
-                    return Ok(());
-                }
+            if !pending.is_empty() && !self.try_resolve(term, &spool, &pending).await? {
+                self.is_waiting = true;
+                return Ok(());
             }
         }
         // Until no write can arrive that is concurrent with an orphan, conflict resolution must know the orphans.
@@ -160,20 +156,12 @@ impl Resolver<'_> {
         Ok(())
     }
 
-    /// Whether this node has applied every transaction that the former primary has published.
-    async fn has_applied_all(&self, term: &Term) -> bool {
-        let applied = self.recent.node.applied.visible().get(term.node);
-        let position = self.replication.position_of(term.node, POSITION_TIMEOUT).await;
-        position.is_ok_and(|position| position.published <= applied)
-    }
-
     /// Returns false if an orphan must wait until this node is repaired, or its replay must be retried.
     async fn try_resolve(
         &mut self,
         term: &Term,
         spool: &Spool,
         pending: &[(Lsn, Orphan)],
-        is_complete: bool,
     ) -> Result<bool> {
         let postponed = self.progress.entry(term.id).or_default().postponed;
         if gaps::may_lack_rows(&self.recent.node)
@@ -181,7 +169,7 @@ impl Resolver<'_> {
         {
             return Ok(false);
         }
-        let Err(error) = self.resolve(term, spool, pending, is_complete).await else {
+        let Err(error) = self.resolve(term, spool, pending).await else {
             return Ok(true);
         };
         if error.is::<RetryLater>() {
@@ -201,7 +189,6 @@ impl Resolver<'_> {
         term: &Term,
         spool: &Spool,
         pending: &[(Lsn, Orphan)],
-        is_complete: bool,
     ) -> Result<()> {
         let client = replay::connect(&self.recent.node, "replay", "5s").await?;
         let (id, node) = (term.id.0.cast_signed(), i32::from(term.node.get()));
@@ -213,17 +200,14 @@ impl Resolver<'_> {
         replayer.note_replayed(&recorded.keys().copied().collect::<Vec<_>>()).await?;
         let mut first_discarded =
             recorded.iter().find_map(|(lsn, replayed)| (!replayed).then_some(*lsn));
-        let is_acknowledged = |orphan: &Orphan| orphan.acknowledgment == Acknowledgment::Possible;
-        let last_acknowledged = pending.iter().rposition(|(_, orphan)| is_acknowledged(orphan));
-        for (place, (lsn, orphan)) in pending.iter().enumerate() {
+        for (lsn, orphan) in pending {
             anyhow::ensure!(self.may_write(), "this node no longer takes writes");
             gaps::check_orphan(&self.recent.node, spool, *lsn, orphan).await?;
-            let ahead = last_acknowledged.is_some_and(|last| place <= last);
+            let is_replayable = orphan.acknowledgment == Acknowledgment::Possible;
             let follows_discarded = first_discarded.is_some_and(|first| first < orphan.read_before);
             let record = PendingOrphan { client: &client, term, spool, lsn: *lsn, orphan };
-            let reason = match term::dispose(follows_discarded, ahead, is_complete) {
+            let reason = match term::dispose(follows_discarded, is_replayable) {
                 _ if recorded.contains_key(lsn) => None,
-                OrphanAction::Wait => break,
                 OrphanAction::Replay => {
                     let limit = &mut self.progress.entry(term.id).or_default().retry_limit;
                     record.replay(&self.recent.node, &mut replayer, limit).await?
@@ -231,7 +215,9 @@ impl Resolver<'_> {
                 OrphanAction::Discard if follows_discarded => {
                     Some("it follows a discarded transaction, which it may have read".to_owned())
                 }
-                OrphanAction::Discard => Some("its commit was not acknowledged".to_owned()),
+                OrphanAction::Discard => {
+                    Some("its commit did not reach a quorum in time".to_owned())
+                }
             };
             if let Some(reason) = reason {
                 record.discard(&reason).await?;
@@ -342,7 +328,7 @@ impl PendingOrphan<'_> {
     async fn commit(&self, header: &Header, reason: Option<&str>, changes: i64) -> Result<()> {
         let (node, term) = (i32::from(self.term.node.get()), self.term.id.0.cast_signed());
         let (lsn, time) = (self.lsn.to_string(), sql_time(header.commit_time));
-        let acknowledged = self.orphan.acknowledgment == Acknowledgment::Possible;
+        let acknowledged = self.orphan.acknowledgment != Acknowledgment::Impossible;
         let sql = include_str!("sql/record.sql");
         table::commit(
             self.client,

@@ -174,7 +174,7 @@ impl Default for Config {
             listener_channels_max: 10_000,
             notifications_bytes_max: 4 * 1024 * 1024,
             resolve_commits: true,
-            resolve_wait_ms: 750,
+            resolve_wait_ms: 10_000,
             failed_login_delay_ms: 500,
             server_tls: ServerTls::Prefer,
             server_tls_ca_file: PathBuf::new(),

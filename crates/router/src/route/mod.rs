@@ -33,6 +33,7 @@ pub(crate) mod effect_catalogs;
 mod lagging;
 pub(crate) mod permit;
 pub(crate) mod positions;
+pub(crate) mod quorum_waits;
 pub(crate) mod schema_version;
 pub(crate) mod slots;
 pub(crate) mod snapshots;

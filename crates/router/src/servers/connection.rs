@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use postgres_protocol::message::frontend as sasl;
+use synapsedb_cluster::replication_service::SERVER_START;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::scram::{Channel, ClientExchange, Keys, ScramError};
 use synapsedb_pg::wire::{backend, frontend};
@@ -89,6 +90,10 @@ pub(crate) struct Connection {
     pub(crate) starts_without_warnings: bool,
     /// The connection's database had partially stored tables when the connection was opened.
     pub(crate) starts_with_partial_tables: bool,
+    /// Identifies the start of its server; empty if unknown.
+    pub(crate) start: String,
+    /// A majority is known to have every commit that the server had at that start.
+    pub(crate) is_start_confirmed: bool,
     /// The wait of one of the router's own commits was canceled.
     pub(crate) has_canceled_wait: bool,
     pub(crate) sequence_function: Option<u32>,
@@ -209,7 +214,8 @@ impl Connection {
 
     /// Reads the initial commit scope, which can come from the role, the database or the server's configuration.
     async fn read_initial_scope(&mut self) -> io::Result<()> {
-        self.starts_global = match self.exchange(&query(INITIAL_STATE)?).await {
+        let sql = format!("{INITIAL_STATE},\n{SERVER_START}");
+        self.starts_global = match self.exchange(&query(&sql)?).await {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
@@ -220,6 +226,7 @@ impl Connection {
                 self.has_login_trigger = column(4) == Some("t");
                 self.starts_with_partial_tables = column(5) == Some("t");
                 self.sequence_function = column(6).and_then(|oid| oid.parse().ok());
+                self.start = column(7).unwrap_or_default().to_owned();
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -526,6 +533,8 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         starts_read_committed: false,
         starts_without_warnings: false,
         starts_with_partial_tables: false,
+        start: String::new(),
+        is_start_confirmed: false,
         has_canceled_wait: false,
         sequence_function: None,
         residue: None,

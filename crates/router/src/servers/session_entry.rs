@@ -28,6 +28,8 @@ pub(crate) enum EndRequest {
     Draining,
     /// An operator has ended the session.
     Killed,
+    /// The client has canceled a commit that keeps waiting for other members.
+    UnconfirmedCommit,
     /// The session's notifications can no longer be delivered.
     Deaf,
     /// The session may have missed notifications. It ends once idle, because notifications are not delivered during
@@ -171,6 +173,12 @@ pub(crate) struct SessionEntry {
     pub(crate) commit: RefCell<Option<CancellationToken>>,
     /// The session's transaction has specified a shard key, locked rows, or started a global commit.
     pub(crate) uses_shard_map: Cell<bool>,
+    /// A request in progress may commit a write.
+    pub(crate) may_commit: Cell<bool>,
+    /// A cancel request of the client has been passed on during the current request.
+    pub(crate) has_sent_cancel: Cell<bool>,
+    /// The number of requests that have ended.
+    pub(crate) responses: Cell<u64>,
     end: Cell<Option<EndRequest>>,
     missed: Cell<bool>,
     /// A cancel request has arrived since the session began to wait for a server connection.
@@ -197,6 +205,9 @@ impl SessionEntry {
             subscriber: OnceCell::new(),
             commit: RefCell::default(),
             uses_shard_map: Cell::new(false),
+            may_commit: Cell::new(false),
+            has_sent_cancel: Cell::new(false),
+            responses: Cell::new(0),
             end: Cell::new(None),
             missed: Cell::new(false),
             is_canceled: Cell::new(false),
@@ -208,12 +219,23 @@ impl SessionEntry {
     /// transaction.
     pub(crate) fn tell(&self, end: EndRequest) {
         match self.end.get() {
-            Some(EndRequest::Draining | EndRequest::Killed | EndRequest::Deaf) => {}
+            Some(
+                EndRequest::Draining
+                | EndRequest::Killed
+                | EndRequest::UnconfirmedCommit
+                | EndRequest::Deaf,
+            ) => {}
             _ if end == EndRequest::Missed => self.missed.set(true),
             Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound | EndRequest::Missed)
             | None => self.end.set(Some(end)),
         }
         self.wake();
+    }
+
+    /// Records the end of a request.
+    pub(crate) fn note_response(&self) {
+        self.responses.set(self.responses.get() + 1);
+        self.has_sent_cancel.set(false);
     }
 
     /// Cancels the session's global commit or its wait for a server connection, if one is in progress.

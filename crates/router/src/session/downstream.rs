@@ -7,6 +7,7 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
 use super::client::ClientStream;
+use super::commit::hidden_changes::HiddenChanges;
 use super::commit::outcome_marker::WROTE;
 use super::commit::{CommitState, unknown_gid};
 use super::completion::{Completion, CycleEnd};
@@ -111,6 +112,7 @@ impl ResponseForwarder<'_> {
                 } else if tag == backend::ERROR_RESPONSE {
                     self.error(server, &[]);
                 }
+                self.commit.requests.note_response(tag);
                 at += here;
                 server.passing = whole - here;
                 continue;
@@ -124,6 +126,9 @@ impl ResponseForwarder<'_> {
             }
             let action = self.process(server, tag, &message[HEADER_BYTES..]);
             let action = if is_dropped { Action::Drop } else { action };
+            if !matches!(action, Action::Drop) {
+                self.commit.requests.note_response(tag);
+            }
             match (action, self.commit.wrapper.withholds(tag)) {
                 (Action::Pass, None) => {}
                 (Action::Drop, _) => splice.drop(at, at + whole),
@@ -225,6 +230,7 @@ impl ResponseForwarder<'_> {
             backend::NOTIFICATION_RESPONSE => listen::own_notification(self.context, server, body),
             backend::COPY_IN_RESPONSE | backend::COPY_BOTH_RESPONSE => {
                 server.expected.copy_begins();
+                self.commit.requests.sent.reopen(server.expected.cycles());
                 self.client.copy_changed(server);
                 Action::Pass
             }
@@ -356,6 +362,9 @@ impl ResponseForwarder<'_> {
         if !lost.is_empty() {
             self.skipped(server, &lost);
         }
+        if resubmits {
+            self.request_ended(server);
+        }
         if !clients || resubmits {
             return Action::Drop;
         }
@@ -420,6 +429,7 @@ impl ResponseForwarder<'_> {
                 server.expected.marked();
                 true
             }
+            backend::DATA_ROW if self.takes_hidden_changes(body) => true,
             backend::DATA_ROW if self.statements.takes_saved_settings(self.context, body) => true,
             backend::DATA_ROW if self.completion.maintenance.takes_row(body) => true,
             backend::DATA_ROW if self.shards.awaits_plan() => {
@@ -433,12 +443,21 @@ impl ResponseForwarder<'_> {
             backend::DATA_ROW => {
                 self.commit.warnings.note_marker(body);
                 self.commit.confirmation.note_write();
-                self.completion.publication.note_write();
                 true
             }
             backend::BIND_COMPLETE | backend::ROW_DESCRIPTION => true,
             _ => false,
         }
+    }
+
+    fn takes_hidden_changes(&mut self, body: &[u8]) -> bool {
+        let publication = &mut self.completion.publication;
+        let hidden = publication.has_unknown_code().then(|| HiddenChanges::of(body)).flatten();
+        let Some(hidden) = hidden else { return false };
+        // That code could suppress the warning of a canceled wait.
+        self.commit.confirmation.is_due |= hidden.has_deferred_code;
+        publication.note_hidden_changes(hidden);
+        true
     }
 
     fn completed(&mut self, server: &mut Connection, body: &[u8]) -> Action {
@@ -449,7 +468,6 @@ impl ResponseForwarder<'_> {
         if self.commit.hides_tag() {
             return Action::Drop;
         }
-        self.commit.requests.complete();
         self.settings.placeholders.note_completion();
         self.settings.unsaved.note_response(matches!(body, b"COMMIT\0" | b"PREPARE TRANSACTION\0"));
         self.completion.note_tag(self.context, self.settings, body);
@@ -568,6 +586,13 @@ impl ResponseForwarder<'_> {
         self.context.keeps_server() || self.settings.traits().has(Flags::MAY_HOLD)
     }
 
+    /// Records the end of a request, which the router may continue with one of its own.
+    fn request_ended(&mut self, server: &Connection) {
+        let (requests, markers) = (&mut self.commit.requests, &self.context.worker.markers);
+        requests.responded(markers, server.expected.cycles(), &mut self.client.unsent);
+        self.context.entry.may_commit.set(requests.sent.may_commit());
+    }
+
     /// Records a ReadyForQuery.
     fn cycle_ended(&mut self, server: &Connection) {
         let (status, is_last) = (server.status, server.expected.cycles() == 0);
@@ -588,7 +613,8 @@ impl ResponseForwarder<'_> {
         self.shards.reset_message();
         self.statements.preamble.responded(is_idle);
         self.completion.maintenance.responded(self.context, server.node(), status);
-        self.commit.requests.responded(&self.context.worker.markers, &mut self.client.unsent);
+        self.request_ended(server);
+        self.context.entry.note_response();
         add(&self.context.account.counters.cycles, 1);
         if status == b'I' {
             add(&self.context.account.counters.transactions, 1);

@@ -22,6 +22,8 @@ pub(crate) enum StopReason {
     Rerun,
     /// The next transaction must wait until the node has caught up.
     MustCatchUp,
+    /// The connection's server may have restarted with commits that a majority lacks.
+    UnconfirmedStart,
     /// The next request may have to run on another node.
     Move(MoveAction),
     /// The next request waits for its shards.

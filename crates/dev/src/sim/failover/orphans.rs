@@ -103,25 +103,18 @@ impl World {
     fn resolve_term(&mut self, me: NodeId, term: &Term) {
         let is_from_client = |orphan: &&Rc<Transaction>| matches!(orphan.kind, Kind::Client(_));
         let orphans: Vec<_> = self.orphans_of(me, term).filter(is_from_client).cloned().collect();
-        let is_complete = self.recent_heartbeat(me, term.node).is_some_and(|heartbeat| {
-            heartbeat.received.get(term.node) <= self[me].applied.get(term.node)
-        });
-        let last_acknowledged =
-            orphans.iter().rposition(|orphan| orphan.kind == Kind::Client(Class::Local));
         let mut follows_discarded = false;
-        for (index, orphan) in orphans.iter().enumerate() {
+        for orphan in &orphans {
             if !self[me].database.is_resolved(orphan.transfer) {
-                let acknowledged_ahead = Some(index) <= last_acknowledged;
-                let (kind, event) =
-                    match term::dispose(follows_discarded, acknowledged_ahead, is_complete) {
-                        OrphanAction::Wait => return,
-                        OrphanAction::Replay if !self.chance.percent(CONFLICT_PERCENT) => {
-                            (Kind::Replay, Event::OrphanReplayed)
-                        }
-                        OrphanAction::Replay | OrphanAction::Discard => {
-                            (Kind::Discard, Event::OrphanDiscarded)
-                        }
-                    };
+                let is_replayable = orphan.kind == Kind::Client(Class::Local);
+                let (kind, event) = match term::dispose(follows_discarded, is_replayable) {
+                    OrphanAction::Replay if !self.chance.percent(CONFLICT_PERCENT) => {
+                        (Kind::Replay, Event::OrphanReplayed)
+                    }
+                    OrphanAction::Replay | OrphanAction::Discard => {
+                        (Kind::Discard, Event::OrphanDiscarded)
+                    }
+                };
                 self.commit(me, orphan.transfer, kind);
                 self.report.add(event, 1);
             }

@@ -103,11 +103,13 @@ fn outside_of_blocks() -> Vec<Step> {
         batches(&["selec 1"]),
         batches(&["select 1"]),
         batches(&["update items set v = v where id = -1"]),
-        batches(&["select writes()"]),
         batches(&["vacuum items"]),
         batches(&["truncate audit"]),
-        q("insert into items values (14, 'x') returning v"),
         q("insert into items values (15, 'x'), (16"),
+        // 4 markers: for a function, and in the simple protocol.
+        batches(&["select writes()"]),
+        q("begin; insert into items values (16, 'x'); commit").shows(&["C COMMIT", "Z I"]),
+        q("insert into items values (14, 'x') returning v"),
         q("insert into children values (3, 1)"),
         // 1 marker, which no trigger sees, through `current_query()` or otherwise.
         batches(&["insert into children values (4, 1)"]),
@@ -194,5 +196,5 @@ async fn markers_are_invisible_to_clients() {
     same_in(&agent, direct, ("markers_routed", cluster.write_endpoint()), &steps).await;
     let count = agent.value(COUNT).await;
     agent.sql("select pg_drop_replication_slot('markers')").await;
-    assert_eq!(count, "17", "markers were written");
+    assert_eq!(count, "22", "markers were written");
 }

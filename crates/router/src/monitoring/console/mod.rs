@@ -157,6 +157,7 @@ impl Console {
             Some(
                 EndRequest::PrimaryChanged(_)
                 | EndRequest::Unsound
+                | EndRequest::UnconfirmedCommit
                 | EndRequest::Deaf
                 | EndRequest::Missed,
             )

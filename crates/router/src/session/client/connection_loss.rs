@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use synapsedb_core::ids::NodeId;
-use synapsedb_core::outcome::{CommitDurability, CommitStatus, ObservedCommit};
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_core::outcome::CommitStatus;
+use synapsedb_core::unanswered::{Fate, Response};
 
 use super::ClientStream;
-use super::input_buffer::InputBuffer;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::{LOOK, Termination};
 use crate::session::commit::CommitState;
+use crate::session::commit::outcome::RequestTracker;
 use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::session::settings::unsaved::UnsavedState;
@@ -32,10 +32,8 @@ impl ClientStream {
         &mut self,
         context: &SessionContext,
         statements: &mut SessionStatements,
-        commit: &mut CommitState,
-        lost: &LostConnection,
+        lost: LostConnection,
         why: &str,
-        known: CommitStatus,
     ) -> Option<Termination> {
         let node = lost.node;
         let (kept, cut, cycles) = (lost.kept, lost.is_cut, lost.cycles);
@@ -57,112 +55,99 @@ impl ClientStream {
         context.worker.servers.metrics.ended(EndedBy::ServerLost);
         let said = lost.fatal.as_ref();
         let said = said.and_then(|message| messages::error_field(&message[HEADER_BYTES..], b'M'));
-        self.transaction_lost(
-            context,
-            statements,
-            commit,
-            lost,
-            &format!("the server connection to node {node} was lost: {}", said.unwrap_or(why)),
-            known,
-        )
+        let why = format!("the server connection to node {node} was lost: {}", said.unwrap_or(why));
+        self.transaction_lost(context, statements, lost, &why)
     }
 
     /// Responds to the requests on a lost connection with their known outcome. The session continues unless the client
-    /// has received part of a message, or relies on session state that was lost.
+    /// has received part of a message, its transaction status is unknown, or it relies on session state that was lost.
     pub(crate) fn transaction_lost(
         &mut self,
         context: &SessionContext,
         statements: &mut SessionStatements,
-        commit: &mut CommitState,
-        lost: &LostConnection,
+        mut lost: LostConnection,
         why: &str,
-        known: CommitStatus,
     ) -> Option<Termination> {
         statements.named.skip_all();
         if lost.is_cut {
-            commit.requests.lose();
             return Some(Termination::quietly(EndedBy::ServerLost));
         }
-        let may_have_committed =
-            (lost.cycles > 0 || self.inbox.is_batch_open()) && lost.may_have_committed();
-        self.report_outcome(context, commit, lost, why, known);
-        lost.unsaved.is_lost(if may_have_committed { known } else { CommitStatus::Aborted }).then(
-            || {
-                let message =
-                    format!("terminating connection because its session state was lost: {why}");
-                Termination::telling(EndedBy::ServerLost, &Failure::new("08006", message, LOOK))
-            },
-        )
+        let mut responses = lost.requests.sent.lose(lost.cycles, lost.status != b'I', lost.marked);
+        if lost.withholds_commit {
+            responses.iter_mut().for_each(|response| response.fate = Fate::RolledBack);
+        }
+        let mut outcomes = responses.iter().filter_map(|response| match response.fate {
+            Fate::Interrupted(outcome) => Some(outcome),
+            Fate::RolledBack => None,
+        });
+        let first = outcomes.clone().next();
+        first.iter().for_each(|outcome| context.worker.servers.metrics.outcome(*outcome));
+        let loses_state = lost.unsaved.is_lost(CommitStatus::Aborted)
+            || outcomes.any(|outcome| lost.unsaved.is_lost(outcome));
+        if let Err(failure) = self.respond(&mut lost, &responses, why) {
+            return Some(Termination::telling(EndedBy::ServerLost, &failure));
+        }
+        loses_state.then(|| {
+            let message =
+                format!("terminating connection because its session state was lost: {why}");
+            Termination::telling(EndedBy::ServerLost, &Failure::new("08006", message, LOOK))
+        })
     }
 
-    fn report_outcome(
+    /// Sends the responses, of which the last is for the messages after the last complete request.
+    ///
+    /// # Errors
+    /// The session must end with this error.
+    fn respond(
         &mut self,
-        context: &SessionContext,
-        commit: &mut CommitState,
-        lost: &LostConnection,
+        lost: &mut LostConnection,
+        responses: &[Response],
         why: &str,
-        known: CommitStatus,
-    ) {
-        let (pending, completed) = commit.requests.lose();
-        let in_transaction = lost.status != b'I';
-        if lost.cycles == 0 && !self.inbox.is_batch_open() && !in_transaction {
-            return;
-        }
-        let in_flight = lost.cycles > 0 || self.inbox.is_batch_open();
-        let failure = lost.failure(in_flight, why, known);
-        if in_flight && lost.may_have_committed() {
-            context.worker.servers.metrics.outcome(known);
-        }
-        if in_transaction && !(in_flight && lost.traits.has(Flags::END)) {
-            self.responder.abort();
-        }
-        let mut cycles = lost.cycles;
-        let mut failure = failure;
-        if let (
-            Some(pending),
-            CommitStatus::Committed(ObservedCommit { promise: CommitDurability::Local, .. }),
-        ) = (pending, known)
-        {
-            let chains = pending.chains();
-            if let Some(answer) = pending.answer(completed) {
-                self.unsent.extend_from_slice(&answer);
-                (cycles, failure) =
-                    (cycles.saturating_sub(1), lost.failure(true, why, CommitStatus::Unknown));
-                if chains {
-                    // The transaction that the request began is lost.
-                    self.responder.abort();
-                    failure = rolled_back(why);
-                }
-                self.responder.ready(&mut self.unsent);
-                if cycles == 0 && !self.inbox.is_batch_open() && !chains {
-                    self.inbox.discard_rest();
-                    return;
-                }
+    ) -> Result<(), Failure> {
+        let mut committed = match lost.marked {
+            CommitStatus::Committed(_) if !lost.has_failed && lost.cycles > 0 => {
+                lost.requests.take_committed_response(lost.wrapped.take())
             }
-        }
-        let error = failure.error();
-        for _ in 0..cycles {
-            self.unsent.extend_from_slice(&error);
-            self.responder.ready(&mut self.unsent);
-        }
-        if self.inbox.is_batch_open() {
-            self.unsent.extend_from_slice(&error);
-            self.responder.skip();
-        } else if cycles == 0 {
-            self.responder.fail_next(failure);
+            CommitStatus::Committed(_) | CommitStatus::Aborted | CommitStatus::Unknown => None,
+        };
+        // The client has received an error for its last request.
+        let mut has_error = false;
+        for (at, Response { fate, is_in_block }) in responses.iter().copied().enumerate() {
+            let failure = failure(fate, why);
+            let Some(is_in_block) = is_in_block else {
+                return Err(Failure { hint: LOOK.to_owned(), ..failure });
+            };
+            self.responder.set_aborted(is_in_block);
+            if at + 1 < responses.len() {
+                has_error = committed.is_none();
+                self.unsent
+                    .extend_from_slice(&committed.take().unwrap_or_else(|| failure.error().into()));
+                self.responder.ready(&mut self.unsent);
+            } else if self.inbox.is_batch_open() {
+                self.unsent.extend_from_slice(&failure.error());
+                self.responder.skip();
+            } else if is_in_block && !has_error {
+                self.responder.fail_next(failure);
+            }
         }
         self.inbox.discard_rest();
         self.inbox.set_batch_open(false);
+        Ok(())
     }
 }
 
 /// The last state of a lost server connection.
 pub(crate) struct LostConnection {
     pub(crate) node: NodeId,
-    /// The process id of the server's session.
-    pub(crate) pid: u32,
-    /// The server is unresponsive, so it cannot report the outcome.
-    pub(crate) hangs: bool,
+    /// The outcome of the commit that has a marker.
+    pub(crate) marked: CommitStatus,
+    requests: RequestTracker,
+    /// The withheld end of the response to a Query in a hidden block.
+    wrapped: Option<Vec<u8>>,
+    /// The request runs in a hidden block whose end has not been sent.
+    withholds_commit: bool,
+    /// The client has received 08007 for the oldest request.
+    has_failed: bool,
     /// The transaction status of the last ReadyForQuery.
     status: u8,
     /// The number of ReadyForQuery messages that the client is waiting for.
@@ -173,84 +158,54 @@ pub(crate) struct LostConnection {
     fatal: Option<Bytes>,
     /// The session keeps its server connection.
     kept: bool,
-    /// No request in flight can commit: the request begins a transaction block, or the router withholds the commit.
-    cannot_commit: bool,
-    traits: Flags,
     unsaved: UnsavedState,
 }
 
 impl LostConnection {
+    /// Takes the session's record of its requests.
     pub(crate) fn new(
         context: &SessionContext,
-        inbox: &InputBuffer,
-        commit: &CommitState,
+        commit: &mut CommitState,
         settings: &ClientSettings,
         server: &Connection,
     ) -> Self {
-        let traits = settings.traits();
         Self {
-            unsaved: settings.unsaved,
             node: server.node(),
-            pid: server.cancel.pid(),
-            hangs: false,
+            marked: CommitStatus::Unknown,
+            requests: std::mem::take(&mut commit.requests),
+            wrapped: commit.wrapper.take_response(),
+            withholds_commit: commit.wrapper.withholds_commit(),
+            has_failed: commit.warnings.has_failed(),
             status: server.status,
             cycles: server.expected.cycles(),
             is_cut: server.passing > 0,
             fatal: server.fatal.clone(),
             kept: context.keeps_server(),
-            cannot_commit: commit.withholds_commit()
-                || commit.requests.opens()
-                    && server.expected.cycles() == 1
-                    && !inbox.is_batch_open(),
-            traits: if commit.warnings.is_confirming() {
-                traits.with(Flags::WRITES)
-            } else {
-                traits
-            },
+            unsaved: settings.unsaved,
         }
     }
+}
 
-    /// Whether the requests in progress end a transaction that may have written.
-    fn may_have_committed(&self) -> bool {
-        let commits = (self.traits.has(Flags::END) || self.status == b'I') && !self.cannot_commit;
-        // Any function may write.
-        commits && self.traits.has(Flags::WRITES.with(Flags::CALLS))
-    }
-
-    /// The error that reports the outcome of the lost work, as far as it is known.
-    fn failure(&self, in_flight: bool, why: &str, known: CommitStatus) -> Failure {
-        if !in_flight || !self.may_have_committed() {
-            return rolled_back(why);
+/// The error that reports the fate of a request whose response is lost.
+fn failure(fate: Fate, why: &str) -> Failure {
+    const RETRY: &str = "Retry the transaction. The session is still open.";
+    let (sqlstate, result, hint) = match fate {
+        Fate::RolledBack => ("40001", "the transaction was rolled back", RETRY),
+        Fate::Interrupted(CommitStatus::Aborted) => {
+            ("40001", "the transaction did not take effect", RETRY)
         }
-        match known {
-            CommitStatus::Unknown => Failure {
-                sqlstate: "08007",
-                message: format!("{why}; it is unknown whether the transaction took effect"),
-                hint: "Check whether the transaction took effect before retrying it.".to_owned(),
-            },
-            CommitStatus::Aborted => Failure {
-                sqlstate: "40001",
-                message: format!("{why}; the transaction did not take effect"),
-                hint: "Retry the transaction. The session is still open.".to_owned(),
-            },
-            CommitStatus::Committed(ObservedCommit {
-                promise: CommitDurability::Local, ..
-            }) => Failure {
-                sqlstate: "08007",
-                message: format!("{why}; the transaction took effect, but its response was lost"),
-                hint: "Do not retry the transaction. Query its results instead.".to_owned(),
-            },
-            CommitStatus::Committed(ObservedCommit {
-                promise: CommitDurability::Members, ..
-            }) => Failure {
-                sqlstate: "08007",
-                message: format!(
-                    "{why}; the commit was not confirmed by enough members, and may be discarded in a failover"
-                ),
-                hint: "Check whether the transaction took effect before retrying it.".to_owned(),
-            },
-        }
-    }
+        Fate::Interrupted(CommitStatus::Committed(_)) => (
+            "08007",
+            "the transaction took effect, but its response was lost",
+            "Do not retry the transaction. Query its results instead.",
+        ),
+        Fate::Interrupted(CommitStatus::Unknown) => (
+            "08007",
+            "it is unknown whether the transaction took effect",
+            "Retry the transaction only with an idempotency key, because it may still be committing.",
+        ),
+    };
+    Failure::new(sqlstate, format!("{why}; {result}"), hint)
 }
 
 pub(crate) fn settings_lost() -> Failure {
@@ -260,13 +215,5 @@ pub(crate) fn settings_lost() -> Failure {
                   request was not executed"
             .to_owned(),
         hint: "Reconnect and retry.".to_owned(),
-    }
-}
-
-fn rolled_back(why: &str) -> Failure {
-    Failure {
-        sqlstate: "40001",
-        message: format!("{why}; the transaction was rolled back"),
-        hint: "Retry the transaction. The session is still open.".to_owned(),
     }
 }

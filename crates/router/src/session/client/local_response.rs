@@ -1,13 +1,19 @@
 //! Responds to requests in the router itself: those that need no server, and those for which no server is available.
 
+use synapsedb_core::unanswered::is_in_block_after;
 use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::input_buffer::InputBuffer;
+use super::skipped_block::{SkippedBlock, starts_with_begin};
 use crate::metrics::EndedBy;
 use crate::servers::session_entry::Termination;
+use crate::session::statements::SessionStatements;
 use crate::session::statements::named::ClientStatements;
 use crate::wire::messages::{self, Failure, HEADER_BYTES, header};
+
+/// How much of a skipped Parse or Bind is examined.
+const HEAD_BYTES: usize = 1024;
 
 /// The error state of a session that has no server connection.
 #[derive(Debug, Default)]
@@ -17,6 +23,10 @@ pub(crate) struct LocalResponder {
     aborted: AbortState,
     /// The client has received an error, so its messages up to the next Sync are skipped.
     skipping: bool,
+    /// The skipped messages, if the client was not in a transaction block before them.
+    skipped: Option<SkippedBlock>,
+    /// The failed transaction consists of its BEGIN alone, which the client can therefore repeat.
+    may_begin_again: bool,
 }
 
 impl LocalResponder {
@@ -28,6 +38,12 @@ impl LocalResponder {
     /// Skips the messages up to the next Sync, after an error.
     pub(super) fn skip(&mut self) {
         self.skipping = true;
+        self.skipped = (self.aborted == AbortState::No).then(SkippedBlock::continuing);
+    }
+
+    /// Records whether the client is in a transaction that was lost.
+    pub(super) fn set_aborted(&mut self, is_aborted: bool) {
+        self.aborted = if is_aborted { AbortState::Yes } else { AbortState::No };
     }
 
     /// Records that the client's transaction was lost.
@@ -53,7 +69,7 @@ impl LocalResponder {
     pub(crate) fn needs_server(
         &mut self,
         inbox: &mut InputBuffer,
-        prepared: &mut ClientStatements,
+        statements: &mut SessionStatements,
         out: &mut Vec<u8>,
         has_arrived: impl Fn(&[u8], usize) -> bool,
     ) -> Result<bool, Termination> {
@@ -66,6 +82,7 @@ impl LocalResponder {
             };
             let whole = HEADER_BYTES + length;
             let is_there = has_arrived(inbox, whole);
+            let head = &inbox[HEADER_BYTES..whole.min(inbox.len())];
             match tag {
                 b'X' => return Err(Termination::quietly(EndedBy::Client)),
                 b'S' => {
@@ -73,12 +90,25 @@ impl LocalResponder {
                         out.extend_from_slice(&failure.error());
                     }
                     self.skipping = false;
-                    self.ready(out);
+                    self.end_request(out)?;
                 }
                 // Flush, and the remaining messages of a failed COPY.
                 b'H' | b'd' | b'c' | b'f' => {}
-                _ if self.skipping => {}
+                _ if self.skipping => {
+                    if let Some(skipped) = &mut self.skipped {
+                        if head.len() < length.min(HEAD_BYTES) {
+                            return Ok(false);
+                        }
+                        skipped.note(tag, head, head.len() == length, statements);
+                    }
+                }
                 _ if !is_there => return Ok(false),
+                _ if std::mem::take(&mut self.may_begin_again)
+                    && starts_with_begin(tag, head, statements) =>
+                {
+                    self.aborted = AbortState::No;
+                    return Ok(true);
+                }
                 _ if self.aborted != AbortState::No => {
                     let body = inbox.get(HEADER_BYTES..whole).unwrap_or_default();
                     let is_canceled =
@@ -88,10 +118,18 @@ impl LocalResponder {
                         self.ended(Some(AbortState::Ending));
                         return Ok(true);
                     }
-                    self.in_aborted_transaction(tag, body, prepared, out);
+                    self.in_aborted_transaction(tag, body, &mut statements.named, out);
                 }
                 _ => match self.failure.take() {
-                    Some(failure) => self.answer_with(&failure, tag, out),
+                    Some(failure) => {
+                        out.extend_from_slice(&failure.error());
+                        let skipped = self.skipped.insert(SkippedBlock::default());
+                        skipped.note(tag, head, head.len() == length, statements);
+                        self.skipping = !matches!(tag, b'Q' | b'F');
+                        if !self.skipping {
+                            self.end_request(out)?;
+                        }
+                    }
                     None => return Ok(true),
                 },
             }
@@ -103,6 +141,28 @@ impl LocalResponder {
     pub(crate) fn ready(&self, out: &mut Vec<u8>) {
         let status = if self.aborted == AbortState::No { b'I' } else { b'E' };
         out.extend_from_slice(&[b'Z', 0, 0, 0, 5, status]);
+    }
+
+    /// Sends ReadyForQuery. If a failed request would have left a transaction block open, the block counts as failed,
+    /// so that the statements that the client has already sent for it do not commit individually.
+    ///
+    /// # Errors
+    /// The effect of the request is unknown, so the session must end.
+    fn end_request(&mut self, out: &mut Vec<u8>) -> Result<(), Termination> {
+        if let Some(skipped) = self.skipped.take() {
+            let Some(is_in_block) = is_in_block_after(Some(false), skipped.block) else {
+                let failure = Failure::new(
+                    "08006",
+                    "terminating connection because the failed request may have begun a transaction block",
+                    "The request was not executed. Reconnect and retry.",
+                );
+                return Err(Termination::telling(EndedBy::Server, &failure));
+            };
+            self.set_aborted(is_in_block);
+            self.may_begin_again = skipped.is_only_begin();
+        }
+        self.ready(out);
+        Ok(())
     }
 
     /// Responds to a request of this kind with an error.

@@ -5,6 +5,7 @@ pub(super) mod input_buffer;
 mod local_response;
 pub(super) mod pacing;
 mod retry;
+mod skipped_block;
 
 use std::io;
 use std::task::{Context, Poll};

@@ -43,6 +43,11 @@ impl Confirmation {
         self.has_deferred_code |= effects.has(&[Effect::DefersCode]);
     }
 
+    /// Whether code can write during the commit, after the marker has found no write.
+    pub(super) fn has_deferred_code(&self) -> bool {
+        self.has_deferred_code
+    }
+
     pub(crate) fn may_be_due(&self) -> bool {
         self.is_due || self.awaits_marker
     }
@@ -69,8 +74,9 @@ impl Confirmation {
 
     /// A marker precedes the commit of the current request. Deferred triggers and held cursors run after it.
     pub(super) fn note_marked(&mut self, session: &SessionEffects) {
-        self.awaits_marker |= self.has_hidden_setter
-            && (self.has_deferred_code || session.are_deferred(HIDDEN_SETTERS));
+        // The query of a new cursor can make the transaction's only write.
+        self.is_due |= self.has_hidden_setter && self.has_deferred_code;
+        self.awaits_marker |= self.has_hidden_setter && session.are_deferred(HIDDEN_SETTERS);
     }
 
     /// A marker has returned its row.

@@ -14,12 +14,14 @@ use synapsedb_pg::sql::commits::{Commits, Shape};
 use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
+use super::commit_points::block_of;
 use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
 use super::outcome_marker::WROTE;
 use crate::config::WithoutMajority;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
 use crate::servers::pending_responses::StatementId;
+use crate::session::completion::publication::expects_quorum;
 use crate::session::context::SessionContext;
 use crate::session::sql_text::without_comments;
 use crate::session::stop_reason::StopReason;
@@ -39,8 +41,6 @@ pub(crate) struct MarkerState {
     pub(super) wrote: bool,
     /// A complete request without a response may begin or end a transaction block.
     has_pending_control: bool,
-    /// An extended-protocol statement that may commit was sent since the last request had its response.
-    may_have_committed: bool,
     pub(super) batch: Batch,
     portals: Vec<Portal>,
 }
@@ -97,15 +97,9 @@ impl MarkerState {
         (self.batch.in_block, self.batch.is_hidden_block) = (Some(false), false);
     }
 
-    /// Whether an extended-protocol statement in progress may have committed.
-    pub(crate) fn may_have_committed(&self) -> bool {
-        self.may_have_committed
-    }
-
     /// The router has ended the transaction itself.
     pub(crate) fn ended(&mut self, is_chained: bool) {
         self.batch = Batch { in_block: Some(is_chained), ..Batch::default() };
-        self.may_have_committed = false;
         self.portals.clear();
     }
 
@@ -115,7 +109,7 @@ impl MarkerState {
         if is_batch_open {
             return;
         }
-        (self.batch, self.may_have_committed) = (Batch::default(), false);
+        self.batch = Batch::default();
         if status == b'I' {
             self.wrote = false;
             self.portals.clear();
@@ -238,12 +232,14 @@ impl Forwarder<'_, '_> {
             Plan::Wrapper { copies_in } => {
                 self.commit.confirmation.note_marked(&self.settings.effects);
                 let marks = self.context.marks_endpoint();
-                let marker = marks.then(|| self.provide_marker()).flatten();
+                let outcome = marks.then(|| self.mark_wrapper()).flatten();
+                let marker = marks.then(|| self.provide_marker(outcome.is_some())).flatten();
                 self.prelude("begin");
                 let is_pipelined = !self.statements.preamble.precedes_query()
                     && (!marks || marker.is_some() && self.pipelines_commit());
                 self.commit.wrapper.prepared_marker = marker;
-                self.commit.wrapper.start(marks, is_pipelined && !copies_in);
+                self.commit.wrapper.may_hide_changes = self.may_hide_changes();
+                self.commit.wrapper.start(marks, outcome, is_pipelined && !copies_in);
             }
             Plan::Bracket if !self.context.marks_endpoint() => {}
             Plan::Bracket if self.client.inbox.is_batch_open() => self.open_bracket_in_batch(),
@@ -274,7 +270,6 @@ impl Forwarder<'_, '_> {
         }
         self.commit.marking.wrote |= self.may_write(traits);
         self.commit.marking.batch.bound = true;
-        self.commit.marking.may_have_committed |= shape.commits == Commits::Internally;
         true
     }
 
@@ -324,12 +319,17 @@ impl Forwarder<'_, '_> {
                 self.mark_before(traits);
             }
         }
+        if ends_with_changes(traits) {
+            self.note_commit_point();
+        }
+        if let Some(block) = block_of(b"", traits) {
+            self.commit.requests.sent.note_block(block);
+        }
         let batch = &mut self.commit.marking.batch;
         (batch.executed, batch.copies_in) = (!traits.has(Flags::END), copies_in);
         if traits.has(CONTROL) {
             (batch.in_block, batch.is_hidden_block) = (Some(traits.has(Flags::BEGIN)), false);
         }
-        self.commit.marking.may_have_committed |= traits.has(Flags::END);
         true
     }
 
@@ -362,6 +362,7 @@ impl Forwarder<'_, '_> {
     /// Inserts the endpoint marker, or only the scope guard, before the current message.
     pub(super) fn endpoint_marker(&mut self) {
         self.commit.confirmation.note_marked(&self.settings.effects);
+        self.query_hidden_changes();
         let marks = self.context.marks_endpoint();
         if !self.may_prepare_hidden() {
             return self.run_once(if marks { ENDPOINT_MARKER } else { GUARD });
@@ -375,15 +376,18 @@ impl Forwarder<'_, '_> {
         self.run(&statement.name);
     }
 
-    /// Prepares the endpoint marker for the end of a wrapper, unless the Query may use or drop prepared statements.
-    fn provide_marker(&mut self) -> Option<StatementId> {
+    /// Prepares the marker for the end of a wrapper, unless the Query may use or drop prepared statements.
+    fn provide_marker(&mut self, has_outcome: bool) -> Option<StatementId> {
         if self.context.keeps_server()
             || self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE))
         {
             return None;
         }
-        let statement =
-            self.context.worker.markers.endpoint_statement(&self.context.worker.statements);
+        let worker = &self.context.worker;
+        let statement = match has_outcome {
+            true => worker.markers.statement(&worker.statements),
+            false => worker.markers.endpoint_statement(&worker.statements),
+        };
         self.ensure_for_query(&statement);
         Some(statement.id)
     }
@@ -444,7 +448,10 @@ pub(crate) async fn open_bracket_for(
     let (servers, key) = (&context.worker.servers, &server.cancel);
     let opened = async {
         let pid = key.pid().cast_signed();
-        let sql = OPEN_BRACKET.replace("pg_catalog.pg_backend_pid()", &pid.to_string());
+        let class = if expects_quorum(context, server) { "'on'" } else { "'local'" };
+        let sql = OPEN_BRACKET
+            .replace("pg_catalog.pg_backend_pid()", &pid.to_string())
+            .replace("pg_catalog.current_setting('synchronous_commit')", class);
         let baseline = Baseline::plain(servers, &context.account);
         let second =
             connection::open_for(&context.account, &key.address, &baseline.parameters, servers);

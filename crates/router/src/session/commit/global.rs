@@ -12,6 +12,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::Votes;
 use synapsedb_core::time::Timestamp;
 use synapsedb_core::two_phase::Gid;
+use synapsedb_core::unanswered::Block;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 use tokio_util::sync::CancellationToken;
@@ -202,6 +203,8 @@ impl CommitState {
         let is_complete = is_query || client.consume_message(b'E') && client.consume_message(b'S');
         let in_block = error.is_none() && commit.traits.has(Flags::BEGIN);
         self.marking.ended(in_block);
+        self.requests.sent.note_block(if in_block { Block::Opens } else { Block::Closes });
+        self.requests.sent.note_commit();
         self.scope.message_done();
         self.scope.has_responded = true;
         self.scope.is_skipping = error.is_some() && !is_complete;
@@ -215,7 +218,7 @@ impl CommitState {
             self.requests.query();
             statements.query_sent(client, self, server);
         } else if is_complete {
-            self.requests.sync(false);
+            self.requests.sync();
             client.inbox.set_batch_open(false);
             server.expected.sync();
         } else {
@@ -223,6 +226,7 @@ impl CommitState {
             client.inbox.set_fresh(true);
         }
         if is_complete {
+            self.requests.sent.finish(server.expected.cycles());
             // The ReadyForQuery then resumes the requests that are waiting.
             client.pacing.pause();
             let status = if in_block { b"T" } else { b"I" };

@@ -277,7 +277,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends a Query or FunctionCall whose commit is resubmitted.
-    fn wrap_query(
+    pub(super) fn wrap_query(
         &mut self,
         text: &[u8],
         seen: Flags,

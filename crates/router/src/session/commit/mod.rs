@@ -1,14 +1,17 @@
 //! Controls how a session's transactions commit: the markers that precede a commit, the commit scope, two-phase commit,
 //! and the outcome of a commit whose connection was lost.
 
+pub(super) mod commit_points;
 mod confirmation;
 pub(super) mod endpoint_marker;
 mod global;
+pub(super) mod hidden_changes;
 mod inspection;
 pub(super) mod interception;
 mod marker_sql;
 pub(super) mod outcome;
 pub(super) mod outcome_marker;
+pub(super) mod resolution;
 pub(super) mod scope;
 pub(super) mod unknown_gid;
 pub(super) mod violation;
@@ -16,6 +19,7 @@ pub(super) mod warnings;
 mod wrapper;
 mod written_table;
 
+use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::effects::{Effect, Effects};
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
@@ -44,6 +48,9 @@ pub(crate) struct CommitState {
     may_hide_scope: bool,
     /// An argument or a routine in one of the session's statements contains part of the scope parameter's name.
     has_spelled_scope: bool,
+    /// A statement on the current connection may have changed the durability class or a role, so the router does not
+    /// forbid the replay of the transaction.
+    needs_replay: bool,
     /// The next CommandComplete belongs to an inserted statement, so the client must not see it.
     hides_next_tag: bool,
 }
@@ -52,6 +59,9 @@ impl CommitState {
     /// Records a statement that the client sends or executes.
     pub(super) fn note_statement(&mut self, text: &[u8], seen: Flags) {
         self.scope.note_text(text, seen);
+        // Changes of roles reach the other nodes by polling, even if their transaction is discarded.
+        self.needs_replay |=
+            seen.has(Flags::UTILITY) && seen.has(Flags::WRITES) && commits::has_definition(text);
         self.may_hide_scope |= inspection::hides_setter(text, seen);
     }
 
@@ -59,6 +69,10 @@ impl CommitState {
     pub(super) fn note_settings(&mut self, text: &[u8], seen: Flags) {
         if seen.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY)) {
             self.confirmation.note_effects(&Effects::of_commit_settings(text));
+            self.needs_replay |= contains(text, b"synchronous_commit");
+        }
+        if seen.has(Flags::CALLS) {
+            self.needs_replay |= contains(text, b"set_durability");
         }
     }
 
@@ -85,12 +99,13 @@ impl CommitState {
     }
 
     pub(super) fn connection_released(&mut self) {
-        self.confirmation = Confirmation::default();
+        (self.confirmation, self.needs_replay) = Default::default();
     }
 
     pub(super) fn connection_closed(&mut self) {
         self.confirmation.responded(b'I');
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();
+        (self.requests, self.needs_replay) = Default::default();
     }
 
     /// Whether a request has left a transaction open that the session is not allowed to have. Later client input waits

@@ -1,35 +1,29 @@
-//! Resolves the outcome of a COMMIT or an autocommit write whose server connection was lost: records the request while
-//! it is in progress, and queries the nodes afterwards.
+//! Tracks a session's requests in progress and their outcome marker, so that the router can complete their responses if
+//! the server connection is lost.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use synapsedb_cluster::replication_service::{OutcomeQuery, ReplicationService};
-use synapsedb_core::ids::NodeId;
-use synapsedb_core::outcome::{CommitStatus, Id};
+use synapsedb_cluster::replication_service::ReplicationService;
+use synapsedb_core::ids::Epoch;
+use synapsedb_core::outcome::Id;
+use synapsedb_core::unanswered::Requests;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::wire::backend;
 
 use super::marker_sql::{ENDPOINT_MARKER, GUARD, OUTCOME_MARKER, PROBE};
-use crate::config::Consistency;
+use super::resolution::Resolution;
 use crate::route::cluster::Cluster;
-use crate::route::token::ReadState;
-use crate::session::client::connection_loss::LostConnection;
+use crate::servers::connection::Connection;
+use crate::session::context::SessionContext;
 use crate::session::statements::shared::{Statement, StatementInfo, Statements};
-use crate::session::worker::Worker;
 
 /// The response to a write is withheld until the commit, up to this many bytes.
 const HELD_BYTES_MAX: usize = 16 * 1024;
 /// How many allocations for pending commits a worker keeps for reuse.
 const SPARE_MAX: usize = 64;
-/// The initial and the maximum delay before a node is queried again.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// How long the other nodes may take to respond once the transaction's node has been given up.
-const LAST_ASKED_FOR: Duration = Duration::from_millis(100);
 
 /// The markers of a worker.
 pub(crate) struct Markers {
@@ -165,16 +159,17 @@ pub(crate) enum CommitKind {
     Commit { chains: bool },
     /// Writes outside a transaction block, which the Sync commits.
     Write,
+    /// A Query in a hidden block (see `wrapper`).
+    Wrapped,
 }
 
 /// The messages of a client since its last Sync.
 #[derive(Clone, Copy, Debug, Default)]
 struct Batch {
+    /// The first messages after the last Execute that precedes the marker, and the number of all such messages.
     tags: [u8; 8],
     count: usize,
     executes: u32,
-    /// The batch's first statement begins a transaction block.
-    begins: bool,
     /// A statement of the batch ends a transaction block.
     ends: bool,
 }
@@ -191,7 +186,7 @@ impl Batch {
         self.count += 1;
     }
 
-    /// The responses to a batch that consists of one successful COMMIT, up to ReadyForQuery.
+    /// The responses to the messages in `tags` if they are one successful COMMIT, up to ReadyForQuery.
     fn committed(&self) -> Option<Vec<&'static [u8]>> {
         let tags = self.tags.get(..self.count)?;
         let statements = |tag| tags.iter().filter(|one| **one == tag).count();
@@ -218,33 +213,52 @@ const COMMITTED: &[u8] = b"C\0\0\0\x0bCOMMIT\0";
 /// A request with an outcome marker whose response is outstanding.
 #[derive(Debug)]
 pub(crate) struct PendingCommit {
-    id: Id,
-    sent: Instant,
+    pub(super) id: Id,
+    pub(super) sent: Instant,
+    /// The epoch of the write permit, if the ID forbids a replay.
+    pub(super) sent_in: Option<Epoch>,
     kind: CommitKind,
-    /// Whether the request is known to write, so that a missing marker proves that it did not commit.
-    is_proof: bool,
-    /// Whether all other requests in progress belong to the marker's transaction too.
+    /// Whether a missing marker proves that nothing was committed.
+    pub(super) is_proof: bool,
+    /// Whether all other messages of its batch belong to the marker's transaction too.
     is_all: bool,
     /// The messages of its batch, once their Sync has been sent.
     batch: Option<Batch>,
     /// The part of the response that is withheld from the client.
     held: Vec<u8>,
-    /// The number of response messages sent to the client; `None` if unknown.
-    given: Option<usize>,
+    /// Whether the response to a write is still being withheld.
+    is_holding: bool,
     /// The number of ReadyForQuery messages that precede this request's ReadyForQuery.
     ahead: usize,
 }
 
 impl PendingCommit {
-    pub(crate) fn new(id: Id, kind: CommitKind, is_proof: bool, ahead: usize) -> Self {
-        let (sent, held) = (Instant::now(), Vec::new());
-        Self { id, sent, kind, is_proof, is_all: true, batch: None, held, given: Some(0), ahead }
+    /// A commit for which the client may be told that it failed while its node is unreachable has an epoch.
+    pub(crate) fn new(
+        id: Id,
+        sent_in: Option<Epoch>,
+        kind: CommitKind,
+        is_proof: bool,
+        ahead: usize,
+    ) -> Self {
+        Self {
+            id: if sent_in.is_some() { id.forbidding_replay() } else { id },
+            sent: Instant::now(),
+            sent_in,
+            kind,
+            is_proof,
+            is_all: true,
+            batch: None,
+            held: Vec::new(),
+            is_holding: kind == CommitKind::Write,
+            ahead,
+        }
     }
 
     /// Whether the client is still sending the messages of its batch.
     fn is_in_batch(&self) -> bool {
         match self.kind {
-            CommitKind::CommitByQuery { .. } => false,
+            CommitKind::CommitByQuery { .. } | CommitKind::Wrapped => false,
             CommitKind::Commit { .. } | CommitKind::Write => self.batch.is_none(),
         }
     }
@@ -256,48 +270,51 @@ impl PendingCommit {
     }
 
     /// Whether the request was COMMIT AND CHAIN.
-    pub(crate) fn chains(&self) -> bool {
+    fn chains(&self) -> bool {
         match self.kind {
             CommitKind::CommitByQuery { chains } | CommitKind::Commit { chains } => chains,
-            CommitKind::Write => false,
+            CommitKind::Write | CommitKind::Wrapped => false,
         }
     }
 
-    /// The rest of the response up to ReadyForQuery if the commit took effect, given the number of completed
-    /// statements; `None` if the response is unknown.
-    pub(crate) fn answer(self, completed: u32) -> Option<Vec<u8>> {
-        if self.ahead > 0 {
+    /// The rest of the response up to ReadyForQuery if the commit took effect; `None` if it is unknown.
+    fn rest(self, progress: Progress, wrapped: Option<Vec<u8>>) -> Option<Vec<u8>> {
+        if self.ahead > 0 || progress.has_failed || !self.is_all {
             return None;
         }
-        match self.kind {
-            CommitKind::CommitByQuery { .. } => self.rest(&[COMMITTED]),
-            CommitKind::Commit { .. } => self.rest(&self.batch?.committed()?),
+        let (responses, earlier) = match self.kind {
+            CommitKind::CommitByQuery { .. } => (vec![COMMITTED], 0),
+            CommitKind::Commit { .. } => (self.batch?.committed()?, self.batch?.executes - 1),
             CommitKind::Write => {
-                self.batch.filter(|batch| batch.executes == completed).map(|_| self.held)
+                return (self.batch?.executes == progress.completed).then_some(self.held);
             }
-        }
+            CommitKind::Wrapped => return wrapped,
+        };
+        let completed = match progress.completed.checked_sub(earlier)? {
+            0 => 0,
+            _ => 1 + responses.iter().position(|response| *response == COMMITTED)?,
+        };
+        responses.get(completed + progress.following..).map(<[_]>::concat)
     }
+}
 
-    /// The part of a response that has not been sent yet.
-    fn rest(&self, answer: &[&[u8]]) -> Option<Vec<u8>> {
-        answer.get(self.given?..).map(<[_]>::concat)
-    }
-
-    /// Records messages that were sent to the client.
-    fn give(&mut self, messages: &[u8], whole: bool) {
-        self.given = self.given.filter(|_| whole).map(|before| answers(before, messages));
-    }
+/// The responses to the current request that have been passed on.
+#[derive(Clone, Copy, Debug, Default)]
+struct Progress {
+    /// The number of completed statements.
+    completed: u32,
+    /// The number of responses after the last of them.
+    following: usize,
+    has_failed: bool,
 }
 
 /// The state of a session's requests in progress that is needed if the server connection is lost.
 #[derive(Debug, Default)]
 pub(crate) struct RequestTracker {
+    pub(crate) sent: Requests,
     /// The session's messages since the last Sync.
     batch: Batch,
-    /// The number of statements completed since the last ReadyForQuery.
-    completed: u32,
-    /// The requests in progress begin a transaction block and do not end it.
-    opens: bool,
+    progress: Progress,
     /// The request with a marker whose response is outstanding.
     pending: Option<Box<PendingCommit>>,
 }
@@ -306,6 +323,9 @@ impl RequestTracker {
     /// Records a forwarded message of the extended protocol; `of` is the first byte of its body.
     pub(crate) fn message(&mut self, tag: u8, of: Option<u8>) {
         self.batch.note(tag, of);
+        if tag == b'E' && !self.pending.as_deref().is_some_and(PendingCommit::is_in_batch) {
+            self.batch.count = 0;
+        }
     }
 
     /// Records a forwarded Query, which is separated from earlier messages that lack a Sync.
@@ -319,9 +339,6 @@ impl RequestTracker {
         if let Some(pending) = self.pending.as_deref_mut().filter(|one| one.is_in_batch()) {
             pending.is_all = false;
             return false;
-        }
-        if self.batch.executes == 0 {
-            self.batch.begins |= traits.has(Flags::BEGIN);
         }
         let is_second = self.batch.ends;
         self.batch.ends |= traits.has(Flags::END);
@@ -340,10 +357,9 @@ impl RequestTracker {
         self.batch.executes > 0
     }
 
-    /// Records a forwarded Sync. If it is `alone`, nothing else is in progress and the transaction does not end.
-    pub(crate) fn sync(&mut self, alone: bool) {
+    /// Records a forwarded Sync.
+    pub(crate) fn sync(&mut self) {
         let batch = std::mem::take(&mut self.batch);
-        self.opens = batch.begins && alone;
         if let Some(pending) = self.pending.as_deref_mut() {
             pending.synced(batch);
         }
@@ -358,7 +374,7 @@ impl RequestTracker {
     pub(crate) fn ends_transaction(&self) -> bool {
         self.pending.as_deref().is_some_and(|pending| {
             let ends = match pending.kind {
-                CommitKind::CommitByQuery { .. } | CommitKind::Write => true,
+                CommitKind::CommitByQuery { .. } | CommitKind::Write | CommitKind::Wrapped => true,
                 CommitKind::Commit { .. } => pending.batch.is_some_and(|it| it.executes == 1),
             };
             ends && pending.is_all && pending.ahead == 0 && !pending.chains()
@@ -367,49 +383,66 @@ impl RequestTracker {
 
     /// Records a request that was sent with a marker.
     pub(super) fn mark(&mut self, pending: Box<PendingCommit>) {
+        self.sent.note_marker();
         self.pending = Some(pending);
     }
 
-    /// A statement has been completed.
-    pub(crate) fn complete(&mut self) {
-        self.completed = self.completed.saturating_add(1);
+    /// Records a message of the server that is not hidden from the client.
+    #[inline]
+    pub(crate) fn note_response(&mut self, tag: u8) {
+        let progress = &mut self.progress;
+        match tag {
+            // CommandComplete, PortalSuspended and EmptyQueryResponse
+            b'C' | b's' | b'I' => {
+                (progress.completed, progress.following) =
+                    (progress.completed.saturating_add(1), 0);
+            }
+            backend::ERROR_RESPONSE => progress.has_failed = true,
+            backend::READY_FOR_QUERY
+            | backend::NOTICE_RESPONSE
+            | backend::PARAMETER_STATUS
+            | backend::NOTIFICATION_RESPONSE => {}
+            _ => progress.following += 1,
+        }
     }
 
     /// The number of statements completed since the last ReadyForQuery.
     pub(crate) fn completed(&self) -> u32 {
-        self.completed
+        self.progress.completed
     }
 
-    /// Whether the requests in progress begin a transaction block and do not end it.
-    pub(crate) fn opens(&self) -> bool {
-        self.opens
+    /// The query for the outcome of the marker, if that outcome decides a request.
+    pub(crate) fn resolution(
+        &self,
+        context: &SessionContext,
+        server: &Connection,
+    ) -> Option<Resolution> {
+        let pending = self.pending.as_deref().filter(|_| self.sent.is_resolvable())?;
+        Resolution::new(context, server, pending)
     }
 
-    /// After a connection loss, returns the request with a marker and the number of completed statements.
-    pub(crate) fn lose(&mut self) -> (Option<Box<PendingCommit>>, u32) {
-        self.batch = Batch::default();
-        (self.pending.take(), std::mem::take(&mut self.completed))
+    /// The rest of the response to the oldest request up to ReadyForQuery, given that the marker has committed.
+    /// `wrapped` is the withheld end of the response to a Query in a hidden block.
+    pub(crate) fn take_committed_response(&mut self, wrapped: Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let pending = self.pending.take().filter(|_| self.sent.is_first_resolvable())?;
+        pending.rest(self.progress, wrapped)
     }
 
-    /// Withholds output that responds to an uncommitted write, and returns whether it did. If it is `whole`, the output
-    /// starts at a message boundary.
-    pub(crate) fn keeps_back(&mut self, onward: &[u8], whole: bool, out: &mut Vec<u8>) -> bool {
+    /// Withholds output that responds to an uncommitted write, and returns whether it did.
+    pub(crate) fn keeps_back(&mut self, onward: &[u8], out: &mut Vec<u8>) -> bool {
         let Some(pending) = self.pending.as_deref_mut() else { return false };
-        let room = pending.held.len() + onward.len() <= HELD_BYTES_MAX;
-        if pending.kind == CommitKind::Write && room && pending.given == Some(0) {
-            pending.held.extend_from_slice(onward);
-            return true;
+        pending.is_holding &= pending.held.len() + onward.len() <= HELD_BYTES_MAX;
+        match pending.is_holding {
+            true => pending.held.extend_from_slice(onward),
+            false => out.append(&mut pending.held),
         }
-        if pending.ahead == 0 && !onward.is_empty() {
-            pending.give(onward, whole);
-        }
-        out.append(&mut pending.held);
-        false
+        pending.is_holding
     }
 
-    /// A ReadyForQuery has arrived.
-    pub(crate) fn responded(&mut self, markers: &Markers, out: &mut Vec<u8>) {
-        (self.completed, self.opens) = (0, false);
+    /// A ReadyForQuery has arrived, and `outstanding` more are due.
+    pub(crate) fn responded(&mut self, markers: &Markers, outstanding: usize, out: &mut Vec<u8>) {
+        self.progress = Progress::default();
+        self.sent.responded(outstanding);
         if let Some(pending) = self.pending.as_deref_mut().filter(|pending| pending.ahead > 0) {
             pending.ahead -= 1;
         } else if let Some(pending) = self.pending.take() {
@@ -417,169 +450,69 @@ impl RequestTracker {
             markers.give_back(pending);
         }
     }
-
-    /// Determines the outcome of the lost request, if it carried a marker.
-    pub(crate) async fn resolve(
-        &self,
-        worker: &Worker,
-        lost: &LostConnection,
-        reading: &mut ReadState,
-    ) -> CommitStatus {
-        let cluster = Arc::clone(&worker.routes.cluster);
-        let pending = self.pending.as_deref().filter(|pending| pending.is_all);
-        let (Some(pending), Some(replication)) =
-            (pending, &cluster.replication_of(&reading.database))
-        else {
-            return CommitStatus::Unknown;
-        };
-        let state = Arc::clone(&cluster.state.borrow());
-        let Some(member) = state.members.get(&lost.node) else { return CommitStatus::Unknown };
-        let (origin, incarnation, is_proof) = (lost.node, member.incarnation, pending.is_proof);
-        let question =
-            OutcomeQuery { id: pending.id, origin, incarnation, pid: lost.pid, age_ms: 0 };
-        let ask = |node| ask(&**replication, node, question.clone(), pending.sent);
-        let mut answers: FuturesUnordered<_> = state.active_nodes().map(ask).collect();
-        let answer = tokio::select! {
-            answer = answers.next() => answer.unwrap_or(CommitStatus::Unknown),
-            () = tokio::time::sleep(Duration::from_millis(worker.config().resolve_wait_ms)) => {
-                CommitStatus::Unknown
-            }
-            // Only the transaction's own node could prove an abort. The other nodes are queried a little longer.
-            () = async {
-                if !lost.hangs {
-                    worker.routes.given_up(origin).await;
-                }
-                tokio::time::sleep(LAST_ASKED_FOR).await;
-            } => CommitStatus::Unknown,
-            () = cluster.draining.cancelled() => CommitStatus::Unknown,
-        };
-        drop(answers);
-        match answer {
-            CommitStatus::Aborted if !is_proof => CommitStatus::Unknown,
-            CommitStatus::Committed(seen) => {
-                // The session's next read must see this commit.
-                if reading.consistency == Consistency::Session {
-                    reading.token.advance(origin, seen.lsn);
-                }
-                answer
-            }
-            CommitStatus::Aborted | CommitStatus::Unknown => answer,
-        }
-    }
-}
-
-/// The number of responses to the current request, given the count `before`: the messages after the last ReadyForQuery,
-/// excluding notices, parameters and notifications.
-fn answers(before: usize, mut messages: &[u8]) -> usize {
-    let mut given = before;
-    while let Some(&[tag, a, b, c, d]) = messages.first_chunk() {
-        given = match tag {
-            b'Z' => 0,
-            b'N' | b'S' | b'A' => given,
-            _ => given + 1,
-        };
-        let whole = 1 + u32::from_be_bytes([a, b, c, d]) as usize;
-        messages = messages.get(whole..).unwrap_or_default();
-    }
-    given
-}
-
-/// Polls a node until it knows the outcome of a transaction whose marker was sent at this time.
-async fn ask(
-    replication: &dyn ReplicationService,
-    node: NodeId,
-    mut question: OutcomeQuery,
-    sent: Instant,
-) -> CommitStatus {
-    let mut pause = PAUSE_MIN;
-    loop {
-        question.age_ms = sent.elapsed().as_millis() as u64;
-        match replication.outcome(node, &question).await {
-            Ok(known @ (CommitStatus::Committed(_) | CommitStatus::Aborted)) => return known,
-            Ok(CommitStatus::Unknown) => {}
-            Err(error) => tracing::debug!(%node, "could not query a commit outcome: {error}"),
-        }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(PAUSE_MAX);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use synapsedb_core::ids::NodeId;
+
     use super::*;
 
-    fn batch(messages: &[(u8, u8)]) -> Batch {
-        let mut batch = Batch::default();
-        messages.iter().for_each(|(tag, of)| batch.note(*tag, Some(*of)));
-        batch
-    }
+    const COMMIT: CommitKind = CommitKind::Commit { chains: false };
+    const PARSED: &[u8] = b"1\0\0\0\x04";
+    const BOUND: &[u8] = b"2\0\0\0\x04";
+    const NO_DATA: &[u8] = b"n\0\0\0\x04";
 
-    fn pending(kind: CommitKind) -> PendingCommit {
-        PendingCommit::new(Id::new(NodeId::new(1).unwrap(), 1, 1), kind, true, 0)
-    }
-
-    #[test]
-    fn notices_do_not_count_as_responses() {
-        let notice = [&b"N\0\0\0\x09SINFO"[..], b"S\0\0\0\x08a\0b\0"].concat();
-        assert_eq!(answers(2, &notice), 2);
-        let ready = [&notice[..], b"2\0\0\0\x04", b"Z\0\0\0\x05T", &notice].concat();
-        assert_eq!(answers(2, &ready), 0);
-        assert_eq!(answers(2, &[&ready[..], b"1\0\0\0\x04"].concat()), 1);
+    /// The rest of the response to a request whose marker stands at `*`, after the client has received `responses`.
+    /// A lowercase `d` describes a statement.
+    fn rest(kind: CommitKind, messages: &str, responses: &str) -> Option<Vec<u8>> {
+        let mut tracker = RequestTracker::default();
+        for tag in messages.bytes() {
+            match tag {
+                b'*' => {
+                    let id = Id::new(NodeId::new(1).unwrap(), 1, 1);
+                    tracker.mark(Box::new(PendingCommit::new(id, None, kind, true, 0)));
+                    tracker.sent.note_commit();
+                }
+                b'S' => tracker.sync(),
+                b'd' => tracker.message(b'D', Some(b'S')),
+                tag => tracker.message(tag, None),
+            }
+        }
+        responses.bytes().for_each(|tag| tracker.note_response(tag));
+        tracker.take_committed_response(None)
     }
 
     #[test]
     fn responses_already_sent_to_the_client_are_not_repeated() {
-        let messages = [(b'P', 0), (b'B', 0), (b'E', 0)];
-        let parts = [&b"1\0\0\0\x04"[..], b"2\0\0\0\x04", COMMITTED];
+        let parts = [PARSED, BOUND, NO_DATA, COMMITTED];
         for given in 0..=parts.len() {
-            let mut commit = pending(CommitKind::Commit { chains: false });
-            commit.synced(batch(&messages));
-            commit.give(&parts[..given].concat(), true);
-            assert_eq!(commit.answer(0), Some(parts[given..].concat()));
+            let expected = Some(parts[given..].concat());
+            assert_eq!(rest(COMMIT, "P*BDES", &"12nC"[..given]), expected);
+            let responses = format!("12CN12TDDCS{}", &"12nC"[..given]);
+            assert_eq!(rest(COMMIT, "PBEPBDEP*BDES", &responses), expected);
         }
-        let mut too_much = pending(CommitKind::CommitByQuery { chains: false });
-        too_much.give(&parts.concat(), true);
-        assert_eq!(too_much.answer(0), None);
-        let mut cut = pending(CommitKind::CommitByQuery { chains: false });
-        cut.give(b"", false);
-        assert_eq!(cut.answer(0), None);
+        let by_query = CommitKind::CommitByQuery { chains: false };
+        assert_eq!(rest(by_query, "*", "N").unwrap(), COMMITTED);
+        assert_eq!(rest(by_query, "*", "C").unwrap(), b"");
     }
 
     #[test]
-    fn the_synthesized_commit_response_matches_the_server_response() {
-        let by_query = pending(CommitKind::CommitByQuery { chains: false });
-        assert!(!by_query.is_in_batch());
-        assert_eq!(by_query.answer(0).unwrap(), COMMITTED);
-        let mut as_jdbc = pending(CommitKind::Commit { chains: false });
-        assert!(as_jdbc.is_in_batch());
-        as_jdbc.synced(batch(&[(b'P', 0), (b'B', 0), (b'D', b'P'), (b'E', 0)]));
-        assert!(!as_jdbc.is_in_batch());
-        let expected = [&b"1\0\0\0\x04"[..], b"2\0\0\0\x04", b"n\0\0\0\x04"].concat();
-        assert_eq!(as_jdbc.answer(0).unwrap(), [&expected[..], COMMITTED].concat());
-        let mut described = pending(CommitKind::Commit { chains: false });
-        described.synced(batch(&[(b'D', b'S'), (b'B', 0), (b'E', 0), (b'C', b'S')]));
-        let expected = [b"t\0\0\0\x06\0\0n\0\0\0\x04".as_slice(), b"2\0\0\0\x04", COMMITTED];
-        assert_eq!(described.answer(0).unwrap(), [&expected.concat()[..], b"3\0\0\0\x04"].concat());
+    fn a_described_and_closed_commit_has_all_its_responses() {
+        let expected = [b"t\0\0\0\x06\0\0".as_slice(), NO_DATA, BOUND, COMMITTED, b"3\0\0\0\x04"];
+        assert_eq!(rest(COMMIT, "d*BECS", "").unwrap(), expected.concat());
     }
 
     #[test]
     fn no_response_is_synthesized_if_part_of_it_is_unknown() {
-        let two = [(b'B', 0), (b'E', 0), (b'B', 0), (b'E', 0)];
-        let long = [(b'H', 0); 9];
-        for messages in [&two[..], &two[..1], &long[..]] {
-            let mut commit = pending(CommitKind::Commit { chains: false });
-            commit.synced(batch(messages));
-            assert_eq!(commit.answer(0), None, "{messages:?}");
+        for (messages, responses) in
+            [("BE*BES", "2"), ("*BS", ""), ("HHHHHHHH*BES", ""), ("*BE", ""), ("*BES", "2E")]
+        {
+            assert_eq!(rest(COMMIT, messages, responses), None, "{messages}");
         }
-        assert_eq!(pending(CommitKind::Commit { chains: false }).answer(0), None, "no Sync yet");
-        let behind =
-            PendingCommit { ahead: 1, ..pending(CommitKind::CommitByQuery { chains: false }) };
-        assert_eq!(behind.answer(0), None);
-        for (completed, expected) in [(0, None), (1, None), (2, Some(b"x".to_vec()))] {
-            let mut write = PendingCommit { held: b"x".to_vec(), ..pending(CommitKind::Write) };
-            write.synced(batch(&two));
-            assert_eq!(write.answer(completed), expected);
+        for (responses, is_known) in [("", false), ("2C2", false), ("2C2C", true)] {
+            assert_eq!(rest(CommitKind::Write, "BEBE*S", responses).is_some(), is_known);
         }
     }
 }

@@ -1,18 +1,22 @@
 //! Inserts outcome markers before commits, so that the outcome can be determined if the server connection is lost.
 //!
 //! A marker is a statement of the router, prepared once per server connection, whose response is hidden from the
-//! client. It precedes a COMMIT sent by Query (as a separate cycle), a COMMIT sent by Bind, and the Sync that commits
-//! writes outside a transaction block. It also identifies an endpoint transaction; the remaining transactions get only
-//! the endpoint marker (see `endpoint_marker`).
+//! client. It precedes a COMMIT sent by Query (as a separate cycle), a COMMIT sent by Bind, the Sync that commits
+//! writes outside a transaction block, and the end of a wrapper. It also identifies an endpoint transaction; the
+//! remaining transactions get only the endpoint marker (see `endpoint_marker`).
 
 use bytes::BufMut as _;
-use synapsedb_pg::sql::commits::Shape;
-use synapsedb_pg::sql::traits::Flags;
+use synapsedb_core::outcome::Id;
+use synapsedb_pg::sql::commits::{CommitPoint, Shape};
+use synapsedb_pg::sql::effects::Effect;
+use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::endpoint_marker::Plan;
 use super::outcome::{CommitKind, PendingCommit};
+use super::wrapper::Resubmission;
 use crate::servers::account::add;
-use crate::session::upstream::{Forwarder, NOBODY};
+use crate::session::completion::publication::expects_quorum;
+use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::put_message;
 
 /// The traits that make an autocommit write span several transactions, or that drop the marker's statement.
@@ -38,6 +42,41 @@ impl Forwarder<'_, '_> {
         commits && in_block && one && self.may_mark()
     }
 
+    /// Sends a query string of one transaction block without its final COMMIT, which follows with an outcome marker.
+    /// Returns `None` if the client could notice that, so that the string needs a bracket.
+    pub(crate) fn separate_commit(
+        &mut self,
+        text: &[u8],
+        seen: Flags,
+        length: usize,
+    ) -> Option<Step> {
+        const NOTICEABLE: Flags =
+            Flags::MAY_SET.with(Flags::SETS_LOCALLY).with(Flags::MAY_HOLD).with(Flags::MAY_RELEASE);
+        let (effects, current) = (&self.settings.effects, self.settings.effects.current());
+        if seen.with(current.indirect_traits()).has(NOTICEABLE)
+            || current.effects.has(&[Effect::ReadsQuery])
+            || effects.are_deferred(&[Effect::ReadsQuery])
+            || self.client.inbox.is_batch_open()
+            || !self.context.marks_endpoint()
+            || !self.may_mark()
+        {
+            return None;
+        }
+        let point = CommitPoint::of(text, self.server.status != b'I');
+        let CommitPoint::Last { start, in_block: true } = point else { return None };
+        let (rest, commit) = text.split_at(start);
+        let resubmission =
+            Resubmission { statement: Some(commit.to_vec()), is_hidden_block: false };
+        let commits = Traits::of(commit).flags.has(Flags::COMMITS);
+        commits.then(|| self.wrap_query(rest, seen, resubmission, length))
+    }
+
+    /// Chooses the ID of the outcome marker that ends the wrapper of the current Query, if it gets one.
+    pub(super) fn mark_wrapper(&mut self) -> Option<Id> {
+        let is_plain = !self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE));
+        (is_plain && self.may_mark()).then(|| self.track(CommitKind::Wrapped))
+    }
+
     /// Sends the markers of a Query: the outcome marker, unless there is a plan for the endpoint marker.
     pub(crate) fn mark_query(&mut self, seen: Flags, plan: Option<Plan>) {
         let controls = seen.has(Flags::BEGIN.with(Flags::END));
@@ -55,9 +94,14 @@ impl Forwarder<'_, '_> {
             // A prepared statement is one statement: this END closes BEGIN ATOMIC.
             traits.remove(Flags::END.with(Flags::COMMITS));
         }
+        // A COMMIT without a marker would wait at its Execute.
+        if traits.has(Flags::COMMITS) && self.is_busy() && self.may_mark() {
+            return false;
+        }
         if !self.intercept_bind(traits, &mut shape) || !self.precede_bind(traits, shape) {
             return false;
         }
+        self.note_bound_statement(traits, shape);
         let is_first = self.commit.requests.bind(traits);
         // A named portal would outlive the marker's unnamed one. If the commit scope may be global, no marker may
         // precede the probe, which waits for the Execute.
@@ -67,6 +111,7 @@ impl Forwarder<'_, '_> {
         let settled = self.server.expected.is_settled();
         if is_first && commits && settled && !failed && !releases && self.may_mark() {
             self.mark(CommitKind::Commit { chains: traits.has(Flags::BEGIN) });
+            self.note_commit_point();
             traits.remove(Flags::COMMITS);
         }
         self.note_portal(portal, traits, shape);
@@ -88,13 +133,13 @@ impl Forwarder<'_, '_> {
         let Some(is_intercepted) = self.intercept_sync() else { return false };
         if is_intercepted {
             self.end_batch();
-            self.commit.requests.sync(false);
+            self.commit.requests.sync();
             return true;
         }
         let Some(commits) = self.sync_commits() else { return false };
         let settled = self.server.expected.is_settled();
         let plain = self.commit.requests.has_executed()
-            && self.settings.traits().has(Flags::WRITES)
+            && (commits || self.settings.traits().has(Flags::WRITES))
             && !self.settings.traits().has(NOT_PLAIN);
         if plain && settled && self.server.status == b'I' && self.may_mark() {
             self.mark(CommitKind::Write);
@@ -102,14 +147,13 @@ impl Forwarder<'_, '_> {
             self.endpoint_marker();
         }
         self.end_batch();
-        let alone = settled && !self.settings.traits().has(Flags::END);
-        self.commit.requests.sync(alone);
+        self.commit.requests.sync();
         true
     }
 
     /// Whether the current transaction may have written, and markers can be inserted.
     fn may_mark(&self) -> bool {
-        self.settings.traits().has(WROTE)
+        self.may_have_written()
             && !self.commit.requests.is_marked()
             && !self.client.pacing.is_on_reader()
             && !self.commit.wrapper.is_ending()
@@ -122,8 +166,10 @@ impl Forwarder<'_, '_> {
     fn mark(&mut self, kind: CommitKind) {
         self.commit.confirmation.note_marked(&self.settings.effects);
         let statement = self.context.worker.markers.statement(&self.context.worker.statements);
+        self.query_hidden_changes();
         self.ensure(&statement);
-        let id = self.context.worker.markers.next();
+        let follows_statements = self.commit.requests.has_executed();
+        let id = self.track(kind);
         let out = self.splice.output_at(self.at);
         if kind == CommitKind::Write {
             // The server then reports the row count before it commits, rather than with the commit.
@@ -138,10 +184,24 @@ impl Forwarder<'_, '_> {
         let (name, digits) = (&statement.name[..], id.digits());
         put_message(out, b'B', &[b"\0", name, b"\0", parameter, &digits, rest]);
         out.put_slice(b"E\0\0\0\x09\0\0\0\0\0");
+        if matches!(kind, CommitKind::Commit { .. }) && follows_statements {
+            // The responses to those statements then precede the commit.
+            out.put_slice(b"H\0\0\0\x04");
+        }
         self.server.expected.marker();
-        let is_proof = self.settings.traits().has(Flags::WRITES);
+    }
+
+    /// Records that the current request has a marker, and returns its ID.
+    fn track(&mut self, kind: CommitKind) -> Id {
+        let (context, markers) = (self.context, &self.context.worker.markers);
+        let replication = context.cluster().replication.as_ref();
+        let forbids_replay = !self.commit.needs_replay && expects_quorum(context, self.server);
+        let sent_in = replication.filter(|_| forbids_replay).and_then(|it| it.majority_epoch());
+        let is_proof = !self.commit.confirmation.has_deferred_code();
         let ahead = self.server.expected.cycles();
-        let pending = PendingCommit::new(id, kind, is_proof, ahead);
-        self.commit.requests.mark(self.context.worker.markers.keep(pending));
+        let pending = PendingCommit::new(markers.next(), sent_in, kind, is_proof, ahead);
+        let id = pending.id;
+        self.commit.requests.mark(markers.keep(pending));
+        id
     }
 }

@@ -269,12 +269,6 @@ impl CommitState {
         }
     }
 
-    /// Whether nothing in progress can commit, because the router has not passed on the commit.
-    pub(crate) fn withholds_commit(&self) -> bool {
-        let is_stopped = self.scope.is_probing || self.scope.probe.is_some();
-        (is_stopped || self.wrapper.will_resubmit()) && !self.marking.may_have_committed()
-    }
-
     /// The error that replaces a server's ErrorResponse whose real cause is the commit scope.
     pub(crate) fn explain(
         &mut self,

@@ -1,6 +1,7 @@
 //! Reports a commit whose wait for other members was cancelled as an error. PostgreSQL reports a warning and success,
 //! but the transaction may still be discarded in a failover. If the agent itself canceled the wait, it is asked to
-//! confirm the commit, and the client sees an ordinary success.
+//! confirm the commit, and the client sees an ordinary success. So does a client whose own cancel request has reached
+//! the wait, once the outcome marker proves the commit.
 //!
 //! `client_min_messages = error` suppresses that warning, so a marker lowers the setting for its commit. A request
 //! without a marker, or whose deferred triggers can raise the setting again, is followed by a commit of the router
@@ -77,8 +78,16 @@ impl CommitState {
             return false;
         };
         let (node, pid) = (server.node(), server.cancel.pid());
-        self.warnings.confirmation =
-            Some(Box::pin(async move { replication.confirm_commit(node, pid).await }));
+        // The client's cancel request was meant for the statement, and has arrived too late.
+        let is_late =
+            context.entry.has_sent_cancel.get() && self.requests.sent.is_first_resolvable();
+        let resolution = self.requests.resolution(context, server).filter(|_| is_late);
+        self.warnings.confirmation = Some(Box::pin(async move {
+            match resolution {
+                Some(resolution) => resolution.confirms_canceled_wait().await,
+                None => replication.confirm_commit(node, pid).await,
+            }
+        }));
         true
     }
 }
@@ -100,8 +109,9 @@ impl CommitWarnings {
         })
     }
 
-    pub(crate) fn is_confirming(&self) -> bool {
-        self.is_confirming
+    /// Whether the client has received 08007 for the request in progress.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
     }
 
     /// Whether the router's own commit follows a failed request, which must not get a second error.

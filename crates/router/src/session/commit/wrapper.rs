@@ -9,9 +9,11 @@
 //!
 //! A request that commits by itself has no block, only an end, which confirms its commits (see `warnings`).
 
+use synapsedb_core::outcome::Id;
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
+use super::hidden_changes::HIDDEN_CHANGES;
+use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD, OUTCOME_MARKER};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::session::client::input_buffer::InputBuffer;
@@ -23,6 +25,8 @@ use crate::wire::messages::put_message;
 enum End {
     #[default]
     MarkAndCommit,
+    /// With the outcome marker in place of the endpoint marker.
+    ResolvableCommit(Id),
     GuardAndCommit,
     Rollback,
     /// Closes the bracket, if any, and runs this statement.
@@ -35,8 +39,10 @@ pub(crate) struct Wrapper {
     phase: Phase,
     /// How the block ends if the request succeeds.
     commit: End,
-    /// The endpoint marker as a prepared statement. Planning the marker costs more than a small write.
+    /// The marker as a prepared statement. Planning the marker costs more than a small write.
     pub(super) prepared_marker: Option<StatementId>,
+    /// The marker follows the query for hidden changes.
+    pub(super) may_hide_changes: bool,
     /// The end of the block does not wait for the response to the request.
     is_pipelined: bool,
     /// A request of the session has failed in a hidden block. The server logs the hidden errors of a pipelined one.
@@ -76,9 +82,13 @@ enum Phase {
 
 impl Wrapper {
     /// BEGIN was sent, and the client's request follows.
-    pub(super) fn start(&mut self, marks_endpoint: bool, is_pipelined: bool) {
+    pub(super) fn start(&mut self, marks_endpoint: bool, outcome: Option<Id>, is_pipelined: bool) {
         (self.phase, self.is_pipelined) = (Phase::Running, is_pipelined);
-        self.commit = if marks_endpoint { End::MarkAndCommit } else { End::GuardAndCommit };
+        self.commit = match outcome {
+            Some(id) => End::ResolvableCommit(id),
+            None if marks_endpoint => End::MarkAndCommit,
+            None => End::GuardAndCommit,
+        };
         self.unsent_end = is_pipelined.then(|| self.commit.clone());
     }
 
@@ -176,6 +186,16 @@ impl Wrapper {
         is_due.then_some(&mut self.withheld)
     }
 
+    /// The rest of the response to the request, once the server has sent all of it.
+    pub(crate) fn take_response(&mut self) -> Option<Vec<u8>> {
+        self.is_ending().then(|| std::mem::take(&mut self.withheld))
+    }
+
+    /// Whether the request runs in a hidden block whose end has not been sent.
+    pub(crate) fn withholds_commit(&self) -> bool {
+        self.phase == Phase::Running && !self.is_pipelined
+    }
+
     /// The commit has failed, so the client must not see the statement complete.
     pub(crate) fn fail(&mut self) {
         self.withheld.clear();
@@ -202,7 +222,15 @@ impl Wrapper {
         let Some(end) = self.unsent_end.take() else { return };
         let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
         let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
+        let marker;
         let parts = match &end {
+            End::ResolvableCommit(id) => {
+                marker = match execute {
+                    Some(execute) => format!("{execute}('{id} ', true)"),
+                    None => OUTCOME_MARKER.replace("$1", &format!("'{id} '")).replace("$2", "true"),
+                };
+                [marker.as_str(), "commit"]
+            }
             End::MarkAndCommit => [execute.as_deref().unwrap_or(ENDPOINT_MARKER), "commit"],
             End::GuardAndCommit => [GUARD, "commit"],
             End::Rollback => ["", "rollback"],
@@ -213,7 +241,12 @@ impl Wrapper {
         };
         let [check, sql] = parts.map(str::as_bytes);
         let separator: &[u8] = if check.is_empty() { b"" } else { b";" };
-        put_message(out, b'Q', &[check, separator, sql, b"\0"]);
+        let is_marked = matches!(end, End::MarkAndCommit | End::ResolvableCommit(_));
+        let first = match std::mem::take(&mut self.may_hide_changes) && is_marked {
+            true => [HIDDEN_CHANGES.as_bytes(), b";"],
+            false => [&b""[..], b""],
+        };
+        put_message(out, b'Q', &[first[0], first[1], check, separator, sql, b"\0"]);
         server.unnamed = None;
     }
 }
@@ -225,7 +258,7 @@ mod tests {
     #[test]
     fn a_pipelined_block_is_ended_once() {
         let mut wrapper = Wrapper::default();
-        wrapper.start(false, true);
+        wrapper.start(false, None, true);
         assert_eq!(wrapper.unsent_end.take(), Some(End::GuardAndCommit));
         assert!(wrapper.continues_after(b'T') && wrapper.is_ending());
         assert_eq!(wrapper.unsent_end, None);
@@ -235,7 +268,7 @@ mod tests {
     #[test]
     fn a_failed_pipelined_block_is_rolled_back_after_its_end() {
         let mut wrapper = Wrapper::default();
-        wrapper.start(false, true);
+        wrapper.start(false, None, true);
         wrapper.unsent_end = None;
         assert!(wrapper.continues_after(b'E'));
         assert_eq!(wrapper.unsent_end, None);

@@ -6,7 +6,7 @@ pub(crate) mod drop_database;
 mod flow_control;
 mod local_effects;
 mod maintenance;
-mod publication;
+pub(super) mod publication;
 pub(super) mod ready;
 
 use synapsedb_pg::sql::traits::Flags;
@@ -59,7 +59,7 @@ impl Completion {
         if traits.has(Flags::UTILITY) && traits.has(Flags::WRITES) {
             self.publication.note_objects(context, text);
         }
-        if self.publication.note_statement(settings, text) {
+        if self.publication.note_statement(settings) {
             // The changes are cleared only when no request is in progress.
             pacing.pause_after_request();
         }

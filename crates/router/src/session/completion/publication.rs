@@ -2,6 +2,9 @@
 //!
 //! Logical decoding omits both, so the quorum of their own commit does not cover them. Before ReadyForQuery, the agent
 //! of the node is asked to publish them and to wait for a quorum. If that fails, the client receives a warning.
+//!
+//! After unknown code, the server reports what has changed (see `commit::hidden_changes`). Where it cannot be asked,
+//! or unknown code runs during the commit, everything counts as changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,44 +14,24 @@ use futures_util::future::LocalBoxFuture;
 use synapsedb_cluster::replication_service::PolledChanges;
 use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::effects::{Effect, Item, is_global_tag};
-use synapsedb_pg::sql::traits::{Flags, contains};
+use synapsedb_pg::sql::traits::Flags;
 
 use crate::config::Endpoint;
 use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
+use crate::session::commit::hidden_changes::HiddenChanges;
 use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
 
-/// A routine that may change a global object or set a sequence has one of these substrings in its source.
-const CHANGES: [&str; 9] =
-    ["setval", "role ", "user ", "grant ", "revoke ", "database ", "space ", "owned ", "event "];
 const GLOBAL_CHANGE: &str = "the change of a role or another global object";
 /// How many words after DATABASE are treated as names.
 const NAMES_MAX: usize = 256;
-const SETVAL: &[u8] = b"setval";
-/// The commands that make such changes only by calling functions.
-const PLAIN_TAGS: [&str; 12] = [
-    "SELECT",
-    "INSERT",
-    "UPDATE",
-    "DELETE",
-    "MERGE",
-    "COPY",
-    "BEGIN",
-    "COMMIT",
-    "ROLLBACK",
-    "SAVEPOINT",
-    "RELEASE",
-    "SET",
-];
 
 /// The changes of a session's current transaction, and their publication.
 #[derive(Default)]
 pub(crate) struct Publication {
     pending: Option<Box<Pending>>,
-    /// The transaction has defined code that mentions such a change.
-    defines_change: bool,
 }
 
 #[derive(Default)]
@@ -60,14 +43,12 @@ struct Pending {
     altered_databases: BTreeSet<String>,
     /// Any additional database may have been changed.
     any_database: bool,
-    /// A command that the router has not examined may have changed anything, if the transaction has written.
-    has_hidden_command: bool,
-    /// A marker has found that the transaction has written.
-    has_written: bool,
-    /// The router has not examined the text of a statement.
-    has_unexamined: bool,
-    /// The last bytes that were searched.
-    searched: Vec<u8>,
+    /// The transaction has run code whose effects the router does not know.
+    has_unknown_code: bool,
+    /// The server has reported the effects of all that code.
+    is_reported: bool,
+    /// Unknown code can also run during the commit, after the server's report.
+    has_deferred_code: bool,
     /// A statement has completed since the last publication.
     has_completed: bool,
     /// That statement was a COMMIT, which another transaction may follow in the same request.
@@ -84,17 +65,20 @@ struct Pending {
 
 impl Publication {
     /// Records the current statement, which is about to run. Returns whether the transaction has such changes.
-    pub(super) fn note_statement(&mut self, settings: &ClientSettings, text: &[u8]) -> bool {
+    pub(super) fn note_statement(&mut self, settings: &ClientSettings) -> bool {
         let current = settings.effects.current();
-        // No catalog contains the routines that the transaction itself defines.
-        self.defines_change |= current.traits.has(Flags::DEFINES)
-            && CHANGES.iter().any(|words| contains(text, words.as_bytes()));
-        let calls_new_code =
-            self.defines_change && current.is_stale && current.traits.has(Flags::CALLS);
-        if calls_new_code || current.effects.has(&[Effect::ChangesGlobals]) {
+        if current.effects.has(&[Effect::Unknown])
+            || current.is_stale && current.traits.has(Flags::CALLS)
+        {
+            let pending = self.pending();
+            (pending.has_unknown_code, pending.is_reported) = (true, false);
+            pending.has_deferred_code |= current.traits.has(Flags::WRITES)
+                && settings.effects.are_deferred(&[Effect::Unknown]);
+        }
+        if current.effects.has(&[Effect::ChangesGlobals]) {
             self.pending().note_any_global();
         }
-        if calls_new_code || current.effects.has(&[Effect::SetsSequence]) {
+        if current.effects.has(&[Effect::SetsSequence]) {
             let changes = &mut self.pending().changes;
             for item in current.effects.items() {
                 if let Item::Sequence(oid) = item {
@@ -110,31 +94,24 @@ impl Publication {
 
     /// Records a statement that is too long to be examined.
     pub(super) fn note_unexamined(&mut self) {
-        self.pending().has_unexamined = true;
+        let pending = self.pending();
+        (pending.has_unknown_code, pending.is_reported) = (true, false);
     }
 
-    /// Records a Bind. Unknown code may run its values as part of a command.
-    pub(crate) fn note_arguments(&mut self, settings: &ClientSettings, bind: &[u8]) {
-        if settings.effects.current().effects.has(&[Effect::Unknown]) {
-            self.search(bind);
-        }
+    /// Whether the transaction has run code whose effects only the server can report.
+    pub(crate) fn has_unknown_code(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.has_unknown_code)
     }
 
-    /// Searches the next part of a statement that is too long to be examined.
-    pub(crate) fn search(&mut self, part: &[u8]) {
-        let mut is_found = contains(part, SETVAL);
-        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.has_unexamined) {
-            let searched = &mut pending.searched;
-            searched.extend(part.iter().take(SETVAL.len()));
-            is_found |= contains(searched, SETVAL);
-            if part.len() > SETVAL.len() {
-                searched.extend(&part[part.len() - SETVAL.len()..]);
-            }
-            searched.drain(..searched.len().saturating_sub(SETVAL.len()));
+    /// Takes the server's report.
+    pub(crate) fn note_hidden_changes(&mut self, hidden: HiddenChanges) {
+        let pending = self.pending();
+        if hidden.has_globals {
+            pending.note_any_global();
         }
-        if is_found {
-            self.pending().changes.any_sequence = true;
-        }
+        pending.changes.sequences.extend(hidden.sequences);
+        pending.has_deferred_code |= hidden.has_deferred_code;
+        pending.is_reported = true;
     }
 
     /// Records the objects of a utility statement that its command tag does not show.
@@ -161,13 +138,6 @@ impl Publication {
         }
     }
 
-    /// A marker has returned its row.
-    pub(crate) fn note_write(&mut self) {
-        if let Some(pending) = &mut self.pending {
-            pending.has_written = true;
-        }
-    }
-
     /// Takes the body of a CommandComplete, or nothing for a response without a tag.
     pub(crate) fn note_completion(&mut self, body: &[u8]) {
         if is_global_tag(body.strip_suffix(b"\0").unwrap_or(body)) {
@@ -178,13 +148,18 @@ impl Publication {
         }
         if let Some(pending) = &mut self.pending {
             pending.has_completed = true;
-            pending.has_hidden_command |= pending.has_unexamined
-                && !body.is_empty()
-                && !PLAIN_TAGS.iter().any(|tag| body.starts_with(tag.as_bytes()));
             pending.has_committed |= body == b"COMMIT\0";
             pending.is_rolled_back = body == b"ROLLBACK\0" && !pending.has_committed;
             pending.is_prepared |= body == b"PREPARE TRANSACTION\0";
         }
+    }
+
+    /// Whether the transaction may have changes that its commit alone does not make durable.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| {
+            !pending.changes.is_empty()
+                || pending.has_unknown_code && (!pending.is_reported || pending.has_deferred_code)
+        })
     }
 
     fn pending(&mut self) -> &mut Pending {
@@ -199,9 +174,9 @@ impl Publication {
         status: u8,
     ) -> bool {
         let Some(pending) = &mut self.pending else { return false };
-        // Without a marker, nothing shows whether the transaction has written.
-        if pending.has_hidden_command
-            && (pending.has_written || server.is_bracketed || !context.marks_endpoint())
+        let is_unreported = server.is_bracketed || !context.marks_endpoint();
+        if pending.has_unknown_code
+            && (is_unreported || pending.has_deferred_code && pending.is_reported)
         {
             pending.note_any_change();
         }
@@ -227,7 +202,7 @@ impl Publication {
     /// Publishes the changes of a transaction that the router has ended itself, before it generates the response.
     pub(crate) async fn complete(&mut self, context: &SessionContext, server: &Connection) {
         let Some(mut pending) = self.pending.take() else { return };
-        if pending.has_hidden_command {
+        if pending.has_unknown_code {
             pending.note_any_change();
         }
         if let Some(call) = pending.publish(context, server) {
@@ -326,7 +301,7 @@ impl Pending {
 }
 
 /// Whether the session's commits are meant to survive a failover.
-fn expects_quorum(context: &SessionContext, server: &Connection) -> bool {
+pub(crate) fn expects_quorum(context: &SessionContext, server: &Connection) -> bool {
     let Some(replication) = &context.cluster().replication else { return false };
     let name = "synchronous_commit";
     let level = server.applied.get(name).or_else(|| server.defaults.as_ref()?.get(name));

@@ -400,7 +400,9 @@ impl Session {
 async fn wait_for_resume(account: &Account, entry: &SessionEntry) -> Result<(), Failure> {
     let told = std::future::poll_fn(|cx| match entry.told(cx) {
         Some(EndRequest::Draining) => std::task::Poll::Ready(draining()),
-        Some(EndRequest::Killed) => std::task::Poll::Ready(killed()),
+        Some(EndRequest::Killed | EndRequest::UnconfirmedCommit) => {
+            std::task::Poll::Ready(killed())
+        }
         Some(
             EndRequest::PrimaryChanged(_)
             | EndRequest::Unsound

@@ -6,6 +6,7 @@ pub(crate) mod handover;
 mod owner_start;
 mod relay;
 mod release;
+mod server_start;
 mod termination;
 mod transaction_move;
 
@@ -271,6 +272,7 @@ impl Session {
             Some(
                 end @ (EndRequest::Draining
                 | EndRequest::Killed
+                | EndRequest::UnconfirmedCommit
                 | EndRequest::Deaf
                 | EndRequest::Missed),
             ) => return Poll::Ready(Err(self.termination_for(end))),
@@ -313,7 +315,7 @@ impl Session {
         };
         self.client.responder.needs_server(
             &mut self.client.inbox,
-            &mut self.statements.named,
+            &mut self.statements,
             &mut self.client.unsent,
             has_arrived,
         )

@@ -43,6 +43,9 @@ impl Session {
                 return Poll::Pending;
             }
             self.context.entry.stalled.set(None);
+            if !server.is_start_confirmed && self.context.route().to == Endpoint::Write {
+                return Poll::Ready(StopReason::UnconfirmedStart);
+            }
             if self.shards.primary_locks.are_lost(cx, &self.context) {
                 let why = "the primary has released the advisory locks of the transaction";
                 return Poll::Ready(StopReason::ServerLost(why.to_owned()));
@@ -240,7 +243,6 @@ impl Session {
             inbox.extend_from_slice(&scratch[..read]);
         }
         let data = if inbox.is_empty() { &scratch[..read] } else { &inbox[..] };
-        let whole = server.passing == 0;
         let taken = self
             .downstream()
             .take(server, data, &mut spliced)
@@ -249,7 +251,7 @@ impl Session {
         // The client receives nothing of a request that will run again.
         let onward = if self.client.pacing.must_rerun() { &[] } else { taken.onward };
         self.client.note_response(&self.context, onward.len());
-        if !self.commit.requests.keeps_back(onward, whole, &mut self.client.unsent) {
+        if !self.commit.requests.keeps_back(onward, &mut self.client.unsent) {
             self.client.send(cx, onward).map_err(client_lost)?;
         }
         server.inbox.extend_from_slice(&data[used..]);

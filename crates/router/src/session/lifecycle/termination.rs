@@ -10,9 +10,9 @@ use synapsedb_core::outcome::CommitStatus;
 use tokio::time::sleep;
 
 use super::{Checkout, Continuation, Phase, Session};
+use crate::config::Consistency;
 use crate::metrics::EndedBy;
-use crate::route::terminations;
-use crate::servers::Servers;
+use crate::route::{quorum_waits, terminations};
 use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
 use crate::servers::session_entry::{EndRequest, Termination, draining, killed, primary_changed};
@@ -62,6 +62,7 @@ impl Session {
                 Ok(Some(checkout))
             }
             StopReason::Placement(wait) => Box::pin(self.place(wait, checkout)).await,
+            StopReason::UnconfirmedStart => Box::pin(self.confirm_server_start(checkout)).await,
             StopReason::RowLocks => Box::pin(self.confirm_row_locks(checkout)).await,
             StopReason::NeedsBracket => {
                 let opened = endpoint_marker::open_bracket_for(&self.context, &mut checkout.server);
@@ -94,7 +95,7 @@ impl Session {
             }
             EndRequest::Draining => Some(config.drain_ms),
             EndRequest::Unsound => Some(READER_GRACE_MS),
-            EndRequest::Killed => Some(0),
+            EndRequest::Killed | EndRequest::UnconfirmedCommit => Some(0),
             EndRequest::Missed => None,
         };
         self.phase = Phase::Ending;
@@ -132,11 +133,10 @@ impl Session {
                 self.cancel_at(&checkout.server).await;
                 // A server that had ended would have closed the connection.
                 let hangs = routes.cluster.server_has_failed(node);
-                let (lost, known) = Box::pin(self.resolve_loss(checkout, hangs)).await;
+                let lost = Box::pin(self.resolve_loss(checkout, hangs)).await;
                 let why = connection_loss::moved(node, primary);
-                let Self { context, client, statements, commit, .. } = self;
                 let ended =
-                    client.transaction_lost(context, statements, commit, &lost, &why, known);
+                    self.client.transaction_lost(&self.context, &mut self.statements, lost, &why);
                 ended.map_or(Ok(None), Err)
             }
             (None, _) => {
@@ -168,7 +168,7 @@ impl Session {
     async fn cancel_at(&self, server: &Connection) {
         let worker = &self.context.worker;
         if !worker.routes.has_failed(server.node()) {
-            cancel_if_busy(server, &worker.servers).await;
+            self.cancel_if_busy(server).await;
         } else if server.expected.is_running() {
             let (cancel, servers) = (Rc::clone(&server.cancel), Rc::clone(&worker.servers));
             worker.servers.events.spawn(async move { _ = cancel.send(&servers).await });
@@ -194,6 +194,9 @@ impl Session {
                 },
             ),
             EndRequest::Killed => Termination::telling(EndedBy::Killed, &killed()),
+            EndRequest::UnconfirmedCommit => {
+                Termination::telling(EndedBy::Client, &unconfirmed_commit())
+            }
             EndRequest::Deaf | EndRequest::Missed => listen::termination(&self.context),
         }
     }
@@ -213,6 +216,8 @@ impl Session {
         self.completion.connection_closed(&mut self.client.unsent);
         self.commit.connection_closed();
         self.context.entry.stalled.set(None);
+        self.context.entry.may_commit.set(false);
+        self.context.entry.note_response();
         self.statements.preamble = Default::default();
         self.moves.responded(true);
         self.shards.end_transaction(&self.context);
@@ -231,7 +236,7 @@ impl Session {
             self.release(checkout);
             return;
         }
-        cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
+        self.cancel_if_busy(&checkout.server).await;
         // The session's resources are released before the client sees it end, as on a direct connection.
         let Checkout { mut server, pool, flow, since, .. } = checkout;
         server.slot = None;
@@ -240,19 +245,24 @@ impl Session {
     }
 
     /// Closes a connection that was lost or `hangs`, and determines the outcome of its commit, if any.
-    async fn resolve_loss(
-        &mut self,
-        checkout: Checkout,
-        hangs: bool,
-    ) -> (LostConnection, CommitStatus) {
-        let Self { context, client, commit, settings, .. } = self;
-        let mut lost =
-            LostConnection::new(context, &client.inbox, commit, settings, &checkout.server);
-        lost.hangs = hangs;
+    async fn resolve_loss(&mut self, checkout: Checkout, hangs: bool) -> LostConnection {
+        let Self { context, commit, settings, completion, .. } = self;
+        let server = &checkout.server;
+        let mut resolution = commit.requests.resolution(context, server);
+        resolution.take_if(|_| completion.publication.is_pending());
+        let mut lost = LostConnection::new(context, commit, settings, server);
         self.close_checkout(checkout);
+        if let Some(resolution) = resolution {
+            lost.marked = resolution.run(hangs).await;
+        }
         let reading = &mut self.routing.reading;
-        let known = self.commit.requests.resolve(&self.context.worker, &lost, reading).await;
-        (lost, known)
+        if let (CommitStatus::Committed(lsn), Consistency::Session) =
+            (lost.marked, reading.consistency)
+        {
+            // The session's next read must see this commit.
+            reading.token.advance(lost.node, lsn);
+        }
+        lost
     }
 
     /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
@@ -264,7 +274,8 @@ impl Session {
             self.close_checkout(checkout);
             return Err(Termination { by: EndedBy::Killed, last, moves: false });
         }
-        if self.client.requeue_read(&self.context, self.settings.traits()) {
+        let hides_write = self.commit.marking.may_have_written() && !self.context.route().guarded;
+        if !hides_write && self.client.requeue_read(&self.context, self.settings.traits()) {
             self.statements.named.take_back();
             self.routing.reading.leaves = true;
             tracing::debug!(node = %checkout.server.node(), "retrying a read: {why}");
@@ -272,9 +283,9 @@ impl Session {
             self.close_checkout(checkout);
             return Ok(None);
         }
-        let (lost, known) = Box::pin(self.resolve_loss(checkout, false)).await;
-        let Self { context, client, statements, commit, .. } = self;
-        let ended = client.server_lost(context, statements, commit, &lost, &why.to_string(), known);
+        let lost = Box::pin(self.resolve_loss(checkout, false)).await;
+        let ended =
+            self.client.server_lost(&self.context, &mut self.statements, lost, &why.to_string());
         ended.map_or(Ok(None), Err)
     }
 
@@ -285,7 +296,7 @@ impl Session {
     async fn refuse_transaction(&mut self, mut checkout: Checkout) -> Continuation {
         let failure = transaction_not_allowed();
         if checkout.server.ask("rollback").await.is_err() {
-            cancel_if_busy(&checkout.server, &self.context.worker.servers).await;
+            self.cancel_if_busy(&checkout.server).await;
             let cut = checkout.server.passing > 0;
             self.close_checkout(checkout);
             let by = EndedBy::Client;
@@ -299,13 +310,27 @@ impl Session {
         self.client.unsent.extend_from_slice(b"Z\0\0\0\x05I");
         Ok(Some(checkout))
     }
+
+    /// Cancels the running statement, if any. A commit keeps waiting for other members.
+    async fn cancel_if_busy(&self, server: &Connection) {
+        if !server.expected.is_running() {
+            return;
+        }
+        let is_waiting = self.context.entry.may_commit.get()
+            && quorum_waits::waiting_commit(self.context.cluster(), &server.cancel).await.is_some();
+        if !is_waiting {
+            let _ = server.cancel.send(&self.context.worker.servers).await;
+        }
+    }
 }
 
-/// Cancels the running statement, if any.
-async fn cancel_if_busy(server: &Connection, servers: &Servers) {
-    if server.expected.is_running() {
-        let _ = server.cancel.send(servers).await;
-    }
+fn unconfirmed_commit() -> Failure {
+    Failure::new(
+        "08007",
+        "terminating connection because its commit cannot be canceled while it waits for other members; it is unknown \
+         whether the transaction will take effect",
+        "Reconnect. Retry the transaction only with an idempotency key. `synapsedb status` shows the missing members.",
+    )
 }
 
 fn transaction_not_allowed() -> Failure {

@@ -22,7 +22,6 @@ impl Forwarder<'_, '_> {
     fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
         let bind = self.received(self.at, length);
         self.settings.custom.guess_names(bind, self.settings.effects.current());
-        self.completion.publication.note_arguments(self.settings, bind);
         let text = statements::text(parse);
         if traits.has(Flags::SETS_UNNAMED)
             && self.settings.custom.note_bound_names(text, traits, parse, bind)

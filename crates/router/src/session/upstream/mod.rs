@@ -97,7 +97,6 @@ impl<'a> Forwarder<'a, '_> {
                 if self.settings.custom.is_in_unexamined() {
                     let is_last = !self.client.inbox.is_passing();
                     self.settings.custom.search_unexamined(&data[self.at..][..passed], is_last);
-                    self.completion.publication.search(&data[self.at..][..passed]);
                 }
                 self.at += passed;
                 continue;
@@ -137,7 +136,11 @@ impl<'a> Forwarder<'a, '_> {
         }
         let of = self.data.get(self.at + HEADER_BYTES).copied();
         let in_batch = self.client.inbox.is_batch_open();
+        let end = matches!(tag, b'Q' | b'F' | b'S').then(|| self.before_request_end());
         let step = self.pass_on(tag, length)?;
+        if let (Some(end), Step::Next) = (end, &step) {
+            self.note_request_end(tag, length, end);
+        }
         if matches!((tag, &step), (b'P' | b'B' | b'D' | b'C' | b'E' | b'H', Step::Next)) {
             self.commit.requests.message(tag, of);
         }
@@ -299,7 +302,6 @@ impl<'a> Forwarder<'a, '_> {
         let head = self.received(self.at, length);
         self.settings.custom.search_unexamined(head, head.len() == length);
         self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
-        self.completion.publication.search(head);
     }
 
     fn query(&mut self, length: usize) -> Step {
@@ -346,6 +348,12 @@ impl<'a> Forwarder<'a, '_> {
             (!self.resolves_query(seen, before)).then(|| self.plan_query(text, seen, is_opaque));
         if plan == Some(Plan::Wait) {
             return self.wait();
+        }
+        if plan == Some(Plan::Bracket)
+            && !is_opaque
+            && let Some(step) = self.separate_commit(text, seen, length)
+        {
+            return step;
         }
         let prefix = match self.prefix_without_sync(text, seen, plan, length) {
             Ok(prefix) => prefix,

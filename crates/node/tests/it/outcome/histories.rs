@@ -1,0 +1,274 @@
+//! Every form of a transaction receives a true response when its server fails, its pool is full or its client cancels.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use synapsedb_dev::client::Server;
+use synapsedb_dev::{Node, eventually};
+
+use super::{kill, set_standby};
+use crate::orphans::bank::{Bank, waiting_session};
+use crate::router_transparency::script::{Part, Step, bind, execute, parse, q, sync, x};
+use crate::router_transparency::wire::{Wire, cancel};
+use crate::{NOTICED, binary};
+
+const SCHEMA: &str = "create table payment (form text);
+    create function pay(payment) returns int language sql
+        as $$ insert into payment values (current_setting('application_name')) returning 1 $$;
+    create view paying as select pay(null);
+    create procedure pay() language sql
+        as $$ insert into payment values (current_setting('application_name')) $$";
+const PAY: &str = "insert into payment values (current_setting('application_name'))";
+const PAYMENTS: &str = "select form || ' ' || count(*) from payment group by form order by form";
+const WAITS: &str = "wait_event = 'SyncRep' and usename = 'synapsedb'";
+
+fn statement(sql: &str) -> [Part; 3] {
+    [parse("", sql), bind("", &[]), execute("", 0)]
+}
+
+/// The statements with one Sync after all of them.
+fn batch(texts: &[&str]) -> Step {
+    x(texts.iter().flat_map(|sql| statement(sql)).chain([sync()]).collect::<Vec<_>>())
+}
+
+/// The statements with a Sync after each.
+fn pipeline(texts: &[&str]) -> Step {
+    x(texts.iter().flat_map(|sql| statement(sql).into_iter().chain([sync()])).collect::<Vec<_>>())
+}
+
+/// The forms in which drivers send one transaction, in the order of their names.
+fn forms() -> Vec<(&'static str, Vec<Step>)> {
+    vec![
+        ("batch", vec![batch(&["begin", PAY, "commit"])]),
+        ("block", vec![q("begin"), q(PAY), q("commit")]),
+        ("extended", vec![batch(&[PAY])]),
+        ("pipeline", vec![pipeline(&["begin", PAY, "commit"])]),
+        ("simple", vec![q(PAY)]),
+        ("string", vec![q(&format!("begin; {PAY}; commit"))]),
+        ("view", vec![q("table paying")]),
+        ("viewextended", vec![batch(&["table paying"])]),
+    ]
+}
+
+async fn run(wire: &mut Wire, steps: &[Step]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for step in steps {
+        lines.extend(step.on(wire).await);
+    }
+    lines
+}
+
+async fn login(endpoint: &Server, name: &str) -> Wire {
+    Wire::login(endpoint, &[("application_name", name)]).await.0
+}
+
+async fn bank() -> Bank {
+    let bank = Bank::start(3, |node| node.configure("router.resolve_wait_ms", 60_000)).await;
+    bank.endpoint(bank.node(1)).sql(SCHEMA).await;
+    bank.all_show(PAYMENTS, &[]).await;
+    bank
+}
+
+async fn await_waiting(node: &Node, count: usize) {
+    let sql = format!("select count(*) from pg_stat_activity where {WAITS}");
+    await_rows(&node.agent_server(), &sql, &[&count.to_string()]).await;
+}
+
+async fn await_rows(server: &Server, sql: &str, expected: &[&str]) {
+    eventually(sql, NOTICED, async || server.shows(sql, expected).await).await;
+}
+
+fn sqlstates(lines: &[String]) -> Vec<&str> {
+    let errors = lines.iter().filter(|line| line.starts_with("E "));
+    errors.map(|line| &line.split_once(" C=").unwrap().1[..5]).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_payment_that_is_repeated_after_a_failover_exists_once() {
+    let bank = bank().await;
+    let old = bank.stall_primary().await;
+    let endpoint = bank.endpoint(bank.others(old.node)[0]);
+    let mut forms = forms();
+    forms.insert(2, ("call", vec![q("call pay()")]));
+    let pay = async |(name, steps): &(&str, Vec<Step>)| {
+        let mut wire = login(&endpoint, name).await;
+        let response = run(&mut wire, steps).await;
+        // A procedure can commit in part.
+        let expected = if *name == "call" { "08007" } else { "40001" };
+        assert_eq!(sqlstates(&response), [expected], "{name}: {response:?}");
+        assert_eq!(response.last().unwrap(), "Z I", "{name}");
+        assert_eq!(
+            wire.value(&format!("select count(*) from payment where form = '{name}'")).await,
+            "0"
+        );
+        let response = run(&mut wire, steps).await;
+        assert!(sqlstates(&response).is_empty(), "{name}: {response:?}");
+    };
+    tokio::join!(join_all(forms.iter().map(pay)), async {
+        await_waiting(old.node, forms.len()).await;
+        bank.replace(&old).await;
+    });
+    bank.restart(&old, &vec!["discarded"; forms.len()]).await;
+    let once: Vec<_> = forms.iter().map(|(name, _)| format!("{name} 1")).collect();
+    bank.assert_rows(PAYMENTS, &once).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_that_has_reached_another_node_succeeds_although_its_node_is_lost() {
+    let bank = bank().await;
+    let old = bank.primary(bank.node(1)).await;
+    let witness = bank.others(old)[0];
+    let (endpoint, forms) = (bank.endpoint(witness), forms());
+    let mut expected = Vec::new();
+    for (name, steps) in &forms {
+        expected.push(run(&mut login(&endpoint, name).await, steps).await);
+    }
+    // The commits are replicated, but their server never learns that.
+    set_standby(old, "nobody").await;
+    let synchronous = "select count(*) from pg_stat_replication where sync_state <> 'async'";
+    await_rows(&old.agent_server(), synchronous, &["0"]).await;
+    let pay = async |(name, steps): &(&str, Vec<Step>)| {
+        run(&mut login(&endpoint, name).await, steps).await
+    };
+    let (responses, ()) = tokio::join!(join_all(forms.iter().map(pay)), async {
+        await_waiting(old, forms.len()).await;
+        await_rows(
+            witness.server(),
+            "select count(*) from payment",
+            &[&(2 * forms.len()).to_string()],
+        )
+        .await;
+        old.kill_agent();
+        old.kill_postgres();
+        bank.fail_over(old, witness).await;
+    });
+    assert_eq!(responses, expected);
+    let twice: Vec<_> = forms.iter().map(|(name, _)| format!("{name} 2")).collect();
+    assert_eq!(endpoint.rows(PAYMENTS).await, twice);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canceled_commit_stays_invisible_until_it_has_its_quorum() {
+    let bank = bank().await;
+    let old = bank.stall_primary().await;
+    let endpoint = bank.endpoint(bank.others(old.node)[0]);
+    let mut wire = login(&endpoint, "canceled").await;
+    let (pid, key) = (wire.pid, wire.key.clone());
+    let (response, ()) = tokio::join!(wire.query(PAY), async {
+        await_waiting(old.node, 1).await;
+        cancel(endpoint.port, pid, &key).await;
+    });
+    assert_eq!(
+        (sqlstates(&response), response.last().unwrap().as_str()),
+        (vec!["08007"], "the end")
+    );
+    // A client that disconnects does not end the wait either.
+    let mut leaving = login(&endpoint, "leaving").await;
+    leaving.send(&q(PAY).into_bytes()).await;
+    await_waiting(old.node, 2).await;
+    drop(leaving);
+    let listed = "select count(*) from synapsedb.activity where application_name = 'leaving' and router is not null";
+    await_rows(&old.node.agent_server(), listed, &["0"]).await;
+    assert!(endpoint.rows(PAYMENTS).await.is_empty());
+    bank.replace(&old).await;
+    bank.restart(&old, &["discarded"; 2]).await;
+    bank.assert_rows(PAYMENTS, &[] as &[&str]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_server_shows_an_unconfirmed_commit_only_once_a_majority_has_it() {
+    let bank = Bank::start(3, |node| {
+        node.configure("router.write_wait_ms", 2_000);
+        node.slow_disk(Duration::ZERO);
+    })
+    .await;
+    bank.node(1).sql(SCHEMA).await;
+    bank.all_show(PAYMENTS, &[]).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = bank.endpoint(primary);
+    let mut wire = login(&endpoint, "unconfirmed").await;
+    // The other agents keep granting the lease, but cannot sync their spools.
+    let others = bank.others(primary);
+    others.iter().for_each(|node| node.hang_disk(true));
+    wire.send(&q(PAY).into_bytes()).await;
+    kill(&[waiting_session(primary, WAITS).await]);
+    await_rows(&primary.agent_server(), PAYMENTS, &["unconfirmed 1"]).await;
+    for _ in 0..3 {
+        let result = endpoint.try_rows(PAYMENTS).await;
+        assert!(result.is_err(), "{result:?}");
+    }
+    others.iter().for_each(|node| node.hang_disk(false));
+    await_rows(&endpoint, PAYMENTS, &["unconfirmed 1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipelined_transaction_never_commits_in_part() {
+    let cluster = binary().lay_out(1);
+    cluster.node(1).configure("router.workers", 1);
+    cluster.node(1).configure("router.pool_size", 1);
+    cluster.start().await;
+    let (node, endpoint) = (cluster.node(1), cluster.write_endpoint());
+    endpoint.sql(SCHEMA).await;
+    let slow = "insert into payment select 'slow' from pg_sleep(600)";
+    let grouped = |groups: &[&[&str]]| {
+        let request = |texts: &&[&str]| {
+            texts.iter().flat_map(|sql| statement(sql)).chain([sync()]).collect::<Vec<_>>()
+        };
+        x(groups.iter().flat_map(request).collect::<Vec<_>>())
+    };
+    // The server connection is lost at each statement in turn.
+    for at in 0..4 {
+        let mut inserts = [PAY; 4];
+        inserts[at] = slow;
+        let [first, second, third, fourth] = inserts;
+        for step in [
+            grouped(&[&["begin", first], &[second], &[third], &[fourth], &["commit"]]),
+            grouped(&[&["begin"], &[first], &[second, third], &[fourth, "commit"]]),
+        ] {
+            let mut wire = login(&endpoint, "lost").await;
+            let (response, ()) = tokio::join!(step.on(&mut wire), async {
+                let pid = waiting_session(node, "wait_event = 'PgSleep'").await;
+                node.agent_server()
+                    .sql(&format!(
+                        "select synapsedb.abort_backend({pid}), pg_terminate_backend({pid}, 30000)"
+                    ))
+                    .await;
+            });
+            assert_eq!(sqlstates(&response)[0], "40001", "{at}: {response:?}");
+            assert!(!response.contains(&"C COMMIT".to_owned()), "{at}: {response:?}");
+            assert!(node.rows(PAYMENTS).await.is_empty(), "{at}: {response:?}");
+        }
+    }
+    // The pool refuses BEGIN, and has a connection for the statements after it.
+    for begin in
+        [q("begin"), batch(&["begin"]), batch(&["begin", PAY]), q(&format!("begin; {PAY}"))]
+    {
+        let (mut wire, _) = Wire::login(&endpoint, &[("statement_timeout", "200")]).await;
+        let mut holder = login(&endpoint, "holder").await;
+        holder.query("begin; select 1").await;
+        let response = begin.on(&mut wire).await;
+        assert_eq!(
+            (sqlstates(&response), response.last().unwrap().as_str()),
+            (vec!["57014"], "Z E")
+        );
+        holder.query("rollback").await;
+        let response = pipeline(&[PAY, "commit"]).on(&mut wire).await;
+        assert_eq!(sqlstates(&response), ["25P02"]);
+        assert_eq!(response[response.len() - 2..], ["C ROLLBACK", "Z I"]);
+        assert!(node.rows(PAYMENTS).await.is_empty());
+    }
+    // A client can repeat a BEGIN that was refused, and a whole transaction.
+    let (mut wire, _) = Wire::login(&endpoint, &[("statement_timeout", "200")]).await;
+    let mut holder = login(&endpoint, "holder").await;
+    holder.query("begin; select 1").await;
+    assert_eq!(wire.query(&format!("begin; {PAY}; commit")).await.last().unwrap(), "Z I");
+    assert_eq!(batch(&["begin", PAY, "commit"]).on(&mut wire).await.last().unwrap(), "Z I");
+    assert_eq!(wire.query("begin").await.last().unwrap(), "Z E");
+    holder.query("rollback").await;
+    eventually("BEGIN succeeds", NOTICED, async || {
+        let response = wire.query("begin").await;
+        assert_ne!(sqlstates(&response), ["25P02"]);
+        (response == ["C BEGIN", "Z T"]).then_some(()).ok_or(response.concat())
+    })
+    .await;
+}

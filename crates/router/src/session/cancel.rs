@@ -1,0 +1,41 @@
+//! Passes a client's cancel request to its server, unless that would expose a commit that lacks its quorum.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::worker::Worker;
+use crate::route::quorum_waits::waiting_commit;
+use crate::servers::session_entry::{EndRequest, SessionEntry};
+
+/// How long a commit may keep waiting for other members after a cancel request before its session ends.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Cancels the session's running statement, if any.
+pub(crate) async fn cancel_statement(worker: &Worker, entry: &SessionEntry) {
+    let Some(target) = entry.current.borrow().clone() else { return };
+    let (started, responses) = (Instant::now(), entry.responses.get());
+    let mut first_wait = None;
+    while entry.may_commit.get() {
+        let wait = waiting_commit(&worker.routes.cluster, &target).await;
+        let is_assigned = entry.current.borrow().as_ref().is_some_and(|it| Rc::ptr_eq(it, &target));
+        if !is_assigned || entry.responses.get() != responses {
+            return;
+        }
+        // A procedure that commits in a loop is usually waiting, but not for the same transaction.
+        if wait.is_none() || *first_wait.get_or_insert_with(|| wait.clone()) != wait {
+            break;
+        }
+        if started.elapsed() >= WAIT_MAX {
+            return entry.tell(EndRequest::UnconfirmedCommit);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if entry.responses.get() != responses {
+        return;
+    }
+    entry.has_sent_cancel.set(true);
+    if let Err(error) = target.send(&worker.servers).await {
+        tracing::debug!("could not send a cancel request to {}: {error}", target.address.tcp);
+    }
+}

@@ -1,0 +1,99 @@
+//! Records where the forwarded requests can commit, and which of them leave a transaction block open. If the server
+//! connection is lost, [`synapsedb_core::unanswered`] derives the responses from this record.
+
+use synapsedb_core::unanswered::Block;
+use synapsedb_pg::sql::commits::{self, Commits, Shape};
+use synapsedb_pg::sql::traits::Flags;
+
+use super::outcome_marker::WROTE;
+use crate::session::upstream::Forwarder;
+use crate::wire::messages::HEADER_BYTES;
+
+/// The state of the session before a message that ends a request.
+#[derive(Clone, Copy)]
+pub(crate) struct RequestEnd {
+    /// The offset of the message.
+    at: usize,
+    /// A transaction block is certainly open, unless an error has made the server skip the message.
+    is_in_block: bool,
+    /// Statements of the extended protocol have run since the last transaction ended.
+    has_executed: bool,
+}
+
+/// The effect of a statement, or of the last transaction control statement of a query string, with these traits.
+pub(crate) fn block_of(text: &[u8], traits: Flags) -> Option<Block> {
+    let opens = match traits.has(Flags::SEVERAL) {
+        _ if !traits.has(Flags::BEGIN.with(Flags::END)) => return None,
+        true => commits::leaves_block_open(text)?,
+        false => traits.has(Flags::BEGIN),
+    };
+    Some(if opens { Block::Opens } else { Block::Closes })
+}
+
+impl Forwarder<'_, '_> {
+    /// Whether the session's transaction is not known to have only read.
+    pub(super) fn may_have_written(&self) -> bool {
+        !self.context.route().guarded && self.commit.marking.wrote
+            || self.settings.traits().has(WROTE)
+    }
+
+    /// Records a point at which the server may commit.
+    pub(super) fn note_commit_point(&mut self) {
+        if self.may_have_written() {
+            self.commit.requests.sent.note_commit();
+            self.context.entry.may_commit.set(true);
+        }
+    }
+
+    /// Records a Bind. Outside a transaction block, a utility statement can commit without a Sync.
+    pub(super) fn note_bound_statement(&mut self, traits: Flags, shape: Shape) {
+        let is_utility = traits.has(Flags::UTILITY)
+            && traits.has(WROTE)
+            && !traits.has(Flags::BEGIN.with(Flags::END));
+        if (is_utility || shape.runs_routine || shape.commits == Commits::Internally)
+            && self.is_in_block() != Some(true)
+        {
+            self.note_commit_point();
+        }
+    }
+
+    /// Called before a Query, a FunctionCall or a Sync is forwarded.
+    pub(crate) fn before_request_end(&self) -> RequestEnd {
+        RequestEnd {
+            at: self.at,
+            is_in_block: self.is_in_block() == Some(true),
+            has_executed: self.commit.marking.has_executed(),
+        }
+    }
+
+    /// Called after that message has been forwarded.
+    pub(crate) fn note_request_end(&mut self, tag: u8, length: usize, before: RequestEnd) {
+        let (block, commits) = match tag {
+            b'S' => (None, before.has_executed && !before.is_in_block),
+            b'Q' => self.effect_of_query(length, before),
+            _ => (None, !before.is_in_block),
+        };
+        if let Some(block) = block {
+            self.commit.requests.sent.note_block(block);
+        }
+        if commits && !self.commit.wrapper.will_resubmit() {
+            self.note_commit_point();
+        }
+        self.commit.requests.sent.finish(self.server.expected.cycles());
+    }
+
+    /// The effect of a Query on the transaction block, and whether it can commit.
+    fn effect_of_query(&self, length: usize, before: RequestEnd) -> (Option<Block>, bool) {
+        let seen = self.settings.effects.current().traits;
+        let body = self.data[before.at + HEADER_BYTES..].get(..length);
+        let Some(body) = body.filter(|_| !self.settings.reads_differently(seen)) else {
+            return (Some(Block::Unknown), true);
+        };
+        let commits = match seen.has(Flags::END) {
+            // Anything but a single ROLLBACK.
+            true => seen.has(Flags::COMMITS.with(Flags::WRITES).with(Flags::SEVERAL)),
+            false => !before.is_in_block && !seen.has(Flags::BEGIN),
+        };
+        (block_of(body.strip_suffix(b"\0").unwrap_or(body), seen), commits)
+    }
+}

@@ -1,0 +1,117 @@
+//! Queries the agents until their reports prove the outcome of an interrupted commit.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use synapsedb_cluster::replication_service::{OutcomeQuery, ReplicationService};
+use synapsedb_core::ids::NodeId;
+use synapsedb_core::outcome::CommitStatus;
+use synapsedb_core::outcome::report::Evidence;
+
+use super::outcome::PendingCommit;
+use crate::servers::connection::Connection;
+use crate::session::context::SessionContext;
+use crate::session::worker::Worker;
+
+/// The initial and the maximum delay before a node is queried again.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// How long the other nodes may take to respond once the transaction's node has been given up.
+const LAST_ASKED_FOR: Duration = Duration::from_millis(100);
+
+/// The query for the outcome of one commit.
+pub(crate) struct Resolution {
+    worker: Rc<Worker>,
+    replication: Arc<dyn ReplicationService>,
+    query: OutcomeQuery,
+    sent: Instant,
+    /// Whether a missing marker proves that nothing was committed.
+    is_proof: bool,
+}
+
+impl Resolution {
+    /// The query for a commit on this connection, unless its node is no longer a member.
+    pub(super) fn new(
+        context: &SessionContext,
+        server: &Connection,
+        pending: &PendingCommit,
+    ) -> Option<Self> {
+        let origin = server.node();
+        let query = OutcomeQuery {
+            id: pending.id,
+            origin,
+            incarnation: context.cluster().state.borrow().members.get(&origin)?.incarnation,
+            pid: server.cancel.pid(),
+            age_ms: 0,
+            sent_in: pending.sent_in,
+            is_visible: false,
+            needs_relay: false,
+        };
+        Some(Self {
+            worker: Rc::clone(&context.worker),
+            replication: context.cluster().replication_of(&context.account.database)?,
+            query,
+            sent: pending.sent,
+            is_proof: pending.is_proof,
+        })
+    }
+
+    /// Whether a commit whose wait was canceled has reached its quorum nevertheless.
+    pub(super) async fn confirms_canceled_wait(mut self) -> bool {
+        self.query.is_visible = true;
+        matches!(self.run(false).await, CommitStatus::Committed(_))
+    }
+
+    /// Waits for the outcome. If the server `hangs`, it cannot prove anything.
+    pub(crate) async fn run(self, hangs: bool) -> CommitStatus {
+        let (routes, origin) = (&self.worker.routes, self.query.origin);
+        let needed = self.replication.quorum_size();
+        let evidence = RefCell::new(Evidence::new(self.query.id, origin, needed));
+        let nodes: Vec<_> = routes.cluster.state.borrow().present().map(|(node, _)| node).collect();
+        let mut polls: FuturesUnordered<_> =
+            nodes.into_iter().map(|node| self.poll(node, &evidence)).collect();
+        // Only the transaction's own node could prove the abort of a transaction that may be replayed.
+        let given_up = async {
+            if !hangs {
+                routes.given_up(origin).await;
+            }
+            tokio::time::sleep(LAST_ASKED_FOR).await;
+        };
+        let limit = Duration::from_millis(self.worker.config().resolve_wait_ms);
+        let status = tokio::select! {
+            status = polls.next() => status.unwrap_or(CommitStatus::Unknown),
+            () = tokio::time::sleep(limit) => CommitStatus::Unknown,
+            () = given_up, if !self.query.id.forbids_replay() => CommitStatus::Unknown,
+            () = routes.cluster.draining.cancelled() => CommitStatus::Unknown,
+        };
+        if status == CommitStatus::Aborted && !self.is_proof {
+            CommitStatus::Unknown
+        } else {
+            status
+        }
+    }
+
+    /// Polls a node until the evidence is conclusive.
+    async fn poll(&self, node: NodeId, evidence: &RefCell<Evidence>) -> CommitStatus {
+        let (mut query, mut pause) = (self.query.clone(), PAUSE_MIN);
+        loop {
+            query.age_ms = self.sent.elapsed().as_millis() as u64;
+            query.needs_relay = node != self.worker.routes.cluster.own
+                && !self.worker.routes.answers(query.origin)
+                && self.worker.routes.cluster.state.borrow().is_any_writer(query.origin);
+            match self.replication.outcome(node, &query).await {
+                Ok(report) => match evidence.borrow_mut().add(node, report) {
+                    CommitStatus::Unknown => {}
+                    known @ (CommitStatus::Committed(_) | CommitStatus::Aborted) => return known,
+                },
+                Err(error) => tracing::debug!(%node, "could not query a commit outcome: {error}"),
+            }
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(PAUSE_MAX);
+        }
+    }
+}
