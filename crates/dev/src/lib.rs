@@ -18,6 +18,7 @@ pub mod disk;
 pub mod eventually;
 pub mod failover;
 pub mod firewall;
+pub mod history;
 pub mod http;
 mod kept;
 pub mod load;

@@ -9,8 +9,8 @@ use clap::{Parser, Subcommand};
 use synapsedb_dev::causality::{self, Workload};
 use synapsedb_dev::chaos::{self, Fault};
 use synapsedb_dev::{
-    Binary, Cluster, HttpPort, bench, differential, failover, mirror, monitoring, neighbors,
-    outages, reach, regress, sim, tidy, warehouses,
+    Binary, Cluster, HttpPort, bench, differential, failover, history, mirror, monitoring,
+    neighbors, outages, reach, regress, sim, tidy, warehouses,
 };
 
 /// The developer's commands.
@@ -113,6 +113,8 @@ enum Task {
     Regress(regress::Options),
     /// Runs generated SQL with switchovers, and compares the nodes with each other and with a plain server.
     Differential(differential::Options),
+    /// Checks the responses to concurrent transactions during overlapping faults.
+    History(history::Options),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -183,10 +185,7 @@ fn run(task: Task) -> Result<()> {
         Task::Check => check(),
         Task::Fix => fix(),
         Task::Tidy => check_tidy(),
-        Task::Test { filter: Some(filter) } => {
-            let runner: &[_] = if has_nextest() { &["nextest", "run"] } else { &["test"] };
-            cargo(&[runner, &["--workspace", &filter]].concat())
-        }
+        Task::Test { filter: Some(filter) } => test_matching(&filter),
         Task::Test { filter: None } => test_all(),
         Task::Up { nodes } => async_run(up(release_binary()?, nodes)),
         Task::Sim { seed, seeds, nodes, failover: true, .. } => sim_failover(seed, seeds, nodes),
@@ -244,6 +243,7 @@ fn run(task: Task) -> Result<()> {
         Task::Monitoring { ask: Some(url) } => monitoring::ask(&url),
         Task::Monitoring { ask: None } => monitoring::write(&synapsedb_dev::binary::root()),
         Task::Differential(options) => async_run(differential::run(options, release_binary)),
+        Task::History(options) => async_run(history::run(release_binary()?, options)),
         Task::Mirror(options) => async_run(mirror::run(release_binary()?, options)),
         Task::Regress(options) => async_run(regress::run(release_binary()?, options)),
     }
@@ -267,6 +267,11 @@ fn bench(subject: Measured) -> Result<()> {
         Measured::Schema(options) => async_run(bench::schema::run(binary, options)),
         Measured::Backup(options) => async_run(bench::backup::run(binary, options)),
     }
+}
+
+fn test_matching(filter: &str) -> Result<()> {
+    let runner: &[_] = if has_nextest() { &["nextest", "run"] } else { &["test"] };
+    cargo(&[runner, &["--workspace", filter]].concat())
 }
 
 fn test_all() -> Result<()> {
