@@ -32,7 +32,7 @@ crates/node/src/*       cli guide manual service repl configuration machines dem
 crates/ops/*            operations update join machines cluster_config configuration certificates activity audit attached
 crates/ops/*            node_ids removal prepared_operations slow_work installation uninstalling zones @containers
 crates/pg/*             values streaming undecodable drivers router_transparency large_values @postgresql-18
-crates/publisher/*      durability endpoint_class streaming undecodable large round_trips chaos
+crates/publisher/*      durability default_durability endpoint_class streaming undecodable large round_trips chaos
 crates/replica/*        installation rows incomplete privileges freezing upkeep @postgresql-18
 crates/replication/*    databases repl incomplete incarnation containment neighbors flow_control idle join bad_input
 crates/router/*         router router_transparency isolation split stale_reads admission drivers listening outcome

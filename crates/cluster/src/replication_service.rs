@@ -61,7 +61,7 @@ pub trait ReplicationService: Send + Sync {
     /// Whether endpoint commits wait for other members by default.
     fn promises_quorum(&self) -> bool;
 
-    /// The default `synchronous_commit` at the write and split endpoints, if it differs from the server's.
+    /// The default `synchronous_commit` at the write and split endpoints, if `endpoint_class` selects one.
     fn endpoint_synchronous_commit(&self) -> Option<&'static str>;
 
     /// How long flow control delays the response to the commit of a write transaction.

@@ -3,11 +3,13 @@
 //! A *position* is an LSN of the local server. Peers acknowledge *commit* LSNs, but the server waits for the *end* LSN
 //! of a commit, so each pair is retained until enough members have acknowledged it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::ids::{Incarnation, NodeId};
 use crate::lsn::Lsn;
+use crate::state::{ClusterState, MemberStatus};
 
 /// The durability class, which determines what a commit waits for.
 #[derive(
@@ -25,14 +27,67 @@ pub enum Class {
 }
 
 /// The behavior while too few members are reachable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnLostQuorum {
     /// Commits wait until enough members are back.
-    #[default]
     Block,
     /// Commits wait only for the local disk until enough members are back and have caught up.
     Degrade,
+}
+
+/// The members whose acknowledgments release the commits of one origin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Members {
+    /// The peers that count, each with its incarnation if it has registered.
+    pub peers: BTreeMap<NodeId, Option<Incarnation>>,
+    /// How many members, including the origin, must have a commit.
+    pub needed: usize,
+    /// The behavior while fewer members acknowledge commits.
+    pub on_lost: OnLostQuorum,
+    /// Whether the origin needs no other member, and no other node is joining.
+    pub is_alone: bool,
+}
+
+impl Members {
+    /// Determines the members for `origin`, whose agent knows the addresses of the `configured` nodes. `needed` is the
+    /// configured number of members, or 0 for a majority.
+    ///
+    /// Unless `on_lost` is configured, commits degrade in a cluster that has never had more than two members, because
+    /// either failure would stop it. A larger cluster has two members only during a replacement, and blocks.
+    pub fn of(
+        state: &ClusterState,
+        origin: NodeId,
+        configured: impl IntoIterator<Item = NodeId>,
+        needed: usize,
+        on_lost: Option<OnLostQuorum>,
+    ) -> Self {
+        // To be safe, a configured member counts before it is registered, and before Raft's state is known.
+        let mut peers: BTreeMap<_, _> = configured.into_iter().map(|node| (node, None)).collect();
+        peers.remove(&origin);
+        let (mut joining, mut reseeding) = (0, 0);
+        for (node, member) in state.members.iter().filter(|(node, _)| **node != origin) {
+            peers.remove(node);
+            match member.status {
+                MemberStatus::Active | MemberStatus::Leaving => {
+                    peers.insert(*node, Some(member.incarnation));
+                }
+                MemberStatus::Joining if member.is_unfinished_join() => joining += 1,
+                MemberStatus::Joining => reseeding += 1,
+                MemberStatus::Removed => {}
+            }
+        }
+        // Reseeds never leave the origin as a quorum of its own.
+        let counted = (peers.len() + 1).max(if reseeding > 0 { 2 } else { 1 });
+        let needed = self::needed(counted, needed);
+        // Terms are recorded from the third member on, and the cluster state keeps a trace of them.
+        let is_pair = peers.len() + reseeding == 1
+            && state.members.contains_key(&origin)
+            && state.terms.is_unused();
+        let by_size = if is_pair { OnLostQuorum::Degrade } else { OnLostQuorum::Block };
+        let is_alone = needed == 1 && peers.len() + joining + reseeding == 0;
+        Self { peers, needed, on_lost: on_lost.unwrap_or(by_size), is_alone }
+    }
 }
 
 /// How many members, including the origin, must have a commit: the configured number, or a majority if that is 0.
@@ -148,6 +203,8 @@ pub struct Facts {
     pub connected: usize,
     /// The number of members required.
     pub needed: usize,
+    /// The behavior while the quorum is lost. It can change with the membership.
+    pub on_lost: OnLostQuorum,
     /// How long the oldest pending commit, if any, has been waiting.
     pub waiting_ms: Option<u64>,
 }
@@ -155,7 +212,6 @@ pub struct Facts {
 /// Tracks whether a quorum of members acknowledges commits.
 #[derive(Clone, Copy, Debug)]
 pub struct QuorumMonitor {
-    on_lost: OnLostQuorum,
     after_ms: u64,
     short_since_ms: Option<u64>,
     state: Quorum,
@@ -163,8 +219,8 @@ pub struct QuorumMonitor {
 
 impl QuorumMonitor {
     /// The quorum counts as lost when a commit has waited, or too few members were connected, for `after_ms`.
-    pub fn new(on_lost: OnLostQuorum, after_ms: u64) -> Self {
-        Self { on_lost, after_ms, short_since_ms: None, state: Quorum::Met }
+    pub fn new(after_ms: u64) -> Self {
+        Self { after_ms, short_since_ms: None, state: Quorum::Met }
     }
 
     /// Reevaluates the quorum, and returns the new state if it has changed.
@@ -176,21 +232,19 @@ impl QuorumMonitor {
         self.short_since_ms = short.then(|| self.short_since_ms.unwrap_or(now_ms));
         let short_ms = self.short_since_ms.map(|since| now_ms.saturating_sub(since));
         let longest_ms = short_ms.max(facts.waiting_ms);
-        let state = match self.state {
-            Quorum::Met => match longest_ms.filter(|ms| *ms >= self.after_ms) {
-                None => Quorum::Met,
-                Some(ms) => {
-                    let since_ms = now_ms.saturating_sub(ms);
-                    match self.on_lost {
-                        OnLostQuorum::Block => Quorum::Lost(since_ms),
-                        OnLostQuorum::Degrade => Quorum::Degraded(since_ms),
-                    }
-                }
-            },
-            lost @ (Quorum::Lost(_) | Quorum::Degraded(_)) => {
-                let caught_up = facts.waiting_ms.is_none_or(|ms| ms <= self.after_ms / 4);
-                if !short && caught_up { Quorum::Met } else { lost }
+        let lost_since_ms = match self.state {
+            Quorum::Met => {
+                longest_ms.filter(|ms| *ms >= self.after_ms).map(|ms| now_ms.saturating_sub(ms))
             }
+            Quorum::Lost(since_ms) | Quorum::Degraded(since_ms) => {
+                let caught_up = facts.waiting_ms.is_none_or(|ms| ms <= self.after_ms / 4);
+                (short || !caught_up).then_some(since_ms)
+            }
+        };
+        let state = match (lost_since_ms, facts.on_lost) {
+            (None, _) => Quorum::Met,
+            (Some(since_ms), OnLostQuorum::Block) => Quorum::Lost(since_ms),
+            (Some(since_ms), OnLostQuorum::Degrade) => Quorum::Degraded(since_ms),
         };
         let changed = state != self.state;
         self.state = state;
@@ -206,6 +260,8 @@ impl QuorumMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::Epoch;
+    use crate::state::{Addresses, Member};
     use proptest::prelude::*;
 
     #[test]
@@ -255,12 +311,12 @@ mod tests {
     }
 
     fn facts(connected: usize, waiting_ms: Option<u64>) -> Facts {
-        Facts { connected, needed: 2, waiting_ms }
+        Facts { connected, needed: 2, on_lost: OnLostQuorum::Degrade, waiting_ms }
     }
 
     #[test]
     fn quorum_is_lost_after_the_timeout_and_regained_when_peers_catch_up() {
-        let mut watch = QuorumMonitor::new(OnLostQuorum::Degrade, 1000);
+        let mut watch = QuorumMonitor::new(1000);
         assert_eq!(watch.step(5000, facts(2, Some(999))), None);
         assert_eq!(watch.step(6000, facts(2, Some(1000))), Some(Quorum::Degraded(5000)));
         assert_eq!(watch.step(6100, facts(2, Some(251))), None, "not caught up yet");
@@ -269,9 +325,63 @@ mod tests {
         assert_eq!(watch.step(6400, facts(1, None)), None);
         assert_eq!(watch.step(7399, facts(1, None)), None);
         assert_eq!(watch.step(7400, facts(1, None)), Some(Quorum::Degraded(6400)));
-        let mut blocking = QuorumMonitor::new(OnLostQuorum::Block, 0);
-        assert_eq!(blocking.step(1, facts(1, None)), Some(Quorum::Lost(1)));
-        assert_eq!(blocking.state(), Quorum::Lost(1));
+        let blocking = Facts { on_lost: OnLostQuorum::Block, ..facts(1, None) };
+        assert_eq!(watch.step(7500, blocking), Some(Quorum::Lost(6400)));
+        assert_eq!(watch.state(), Quorum::Lost(6400));
+    }
+
+    fn node(id: u16) -> NodeId {
+        NodeId::new(id).unwrap()
+    }
+
+    /// The number of members that node 1 needs and its behavior without them, with one letter for each other member:
+    /// active, joining, being reseeded, or removed (`x`).
+    fn requirement(others: &str, has_had_terms: bool) -> (usize, OnLostQuorum, bool) {
+        let mut state = ClusterState::default();
+        for (id, letter) in (1..).zip(format!("a{others}").chars()) {
+            let (status, incarnation) = match letter {
+                'a' => (MemberStatus::Active, Incarnation::FIRST),
+                'j' => (MemberStatus::Joining, Incarnation::FIRST),
+                'r' => (MemberStatus::Joining, Incarnation(Incarnation::FIRST.0 + 1)),
+                _ => (MemberStatus::Removed, Incarnation::FIRST),
+            };
+            let member = Member {
+                uuid: String::new(),
+                incarnation,
+                status,
+                addresses: Addresses::default(),
+                system_identifier: String::new(),
+                postgres_version: 0,
+            };
+            state.members.insert(node(id), member);
+        }
+        if has_had_terms {
+            let first = (node(1), Incarnation::FIRST);
+            assert!(state.terms.begin(first, Epoch(1), &BTreeMap::new(), &state.shards));
+        }
+        let members = Members::of(&state, node(1), state.members.keys().copied(), 0, None);
+        (members.needed, members.on_lost, members.is_alone)
+    }
+
+    #[test]
+    fn only_a_cluster_that_has_never_had_three_members_degrades() {
+        for others in ["a", "r", "aj", "xa"] {
+            assert_eq!(requirement(others, false), (2, OnLostQuorum::Degrade, false), "{others}");
+        }
+        for others in ["aa", "ar", "rr", "ax", "axj", "rx"] {
+            assert_eq!(requirement(others, true), (2, OnLostQuorum::Block, false), "{others}");
+        }
+        assert_eq!(requirement("aa", false), (2, OnLostQuorum::Block, false));
+        let unknown = Members::of(&ClusterState::default(), node(1), [node(2)], 0, None);
+        assert_eq!((unknown.needed, unknown.on_lost), (2, OnLostQuorum::Block));
+    }
+
+    #[test]
+    fn a_single_member_is_alone_until_another_node_begins_to_join() {
+        assert_eq!(requirement("", false), (1, OnLostQuorum::Block, true));
+        assert_eq!(requirement("xx", true), (1, OnLostQuorum::Block, true));
+        assert_eq!(requirement("j", false), (1, OnLostQuorum::Block, false));
+        assert!(!Members::of(&ClusterState::default(), node(1), [], 2, None).is_alone);
     }
 
     proptest! {

@@ -24,9 +24,9 @@ pub struct Gap {
 #[serde(rename_all = "lowercase")]
 pub enum IncompletePolicy {
     /// The node serves the database, with a warning.
-    #[default]
     Serve,
     /// The endpoints reject the database until the gap is closed.
+    #[default]
     Reject,
 }
 

@@ -18,13 +18,15 @@ pub struct Binary {
     pub(crate) quick: bool,
     /// The script that installs its internal schema in the template of such a cluster.
     pub(crate) schema: Option<fn() -> String>,
+    /// Whether its clusters keep the built-in durability settings.
+    pub(crate) default_durability: bool,
 }
 
 /// The binary to test: the one that `SYNAPSEDB_BIN` names, else `built`, which an integration test of the package
 /// gets from `env!("CARGO_BIN_EXE_synapsedb")`.
 pub fn binary(built: impl Into<PathBuf>) -> Binary {
     let path = std::env::var_os(OVERRIDE).map_or_else(|| built.into(), PathBuf::from);
-    Binary { path, quick: true, schema: None }
+    Binary { path, quick: true, schema: None, default_durability: false }
 }
 
 /// Whether `SYNAPSEDB_BIN` names another binary than the one built for the tests. That binary may lack failpoints.
@@ -40,7 +42,12 @@ impl Binary {
     /// When no binary exists. The error includes the command that builds it.
     pub fn find() -> Result<Self> {
         if let Some(path) = std::env::var_os(OVERRIDE) {
-            return Ok(Self { path: path.into(), quick: false, schema: None });
+            return Ok(Self {
+                path: path.into(),
+                quick: false,
+                schema: None,
+                default_durability: false,
+            });
         }
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
@@ -50,7 +57,7 @@ impl Binary {
         let Some(path) = found.into_iter().find(|path| path.is_file()) else {
             bail!("no synapsedb binary was found; build it with: cargo build --release");
         };
-        Ok(Self { path, quick: false, schema: None })
+        Ok(Self { path, quick: false, schema: None, default_durability: false })
     }
 
     /// Another binary, whose clusters are created in the same way.
@@ -62,6 +69,14 @@ impl Binary {
     #[must_use]
     pub fn with_schema(self, script: fn() -> String) -> Self {
         Self { schema: (!is_overridden()).then_some(script), ..self }
+    }
+
+    /// Lays out clusters with the built-in durability settings, as users get them. Otherwise only the write and split
+    /// endpoints of three or more nodes default to class `quorum`, so that a test can write on a node whose agent or
+    /// peers it has stopped.
+    #[must_use]
+    pub fn with_default_durability(self) -> Self {
+        Self { default_durability: true, ..self }
     }
 
     /// The path of the binary.

@@ -66,6 +66,9 @@ impl Layout {
             arguments.extend(["--bin-dir", programs.to_str().context("a name in UTF-8")?]);
         }
         self.binary.output(&arguments)?;
+        if !self.binary.default_durability {
+            cluster.nodes.iter().for_each(|node| relax_durability(node, self.nodes));
+        }
         if copied {
             template::programs(&programs)?;
             cluster.nodes.iter().try_for_each(template::set_password)?;
@@ -75,6 +78,14 @@ impl Layout {
         }
         Ok(cluster)
     }
+}
+
+/// Configures a node as [`Binary::with_default_durability`] describes. Nodes that join later inherit the settings.
+fn relax_durability(node: &Node, nodes: u16) {
+    let endpoint_class = if nodes >= 3 { "quorum" } else { "local" };
+    node.configure("replication.durability.class", "local");
+    node.configure("replication.durability.endpoint_class", endpoint_class);
+    node.configure("replication.durability.on_lost_quorum", "block");
 }
 
 /// A cluster under test.

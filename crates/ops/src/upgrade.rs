@@ -15,8 +15,12 @@ use crate::workspace::ISOLATION;
 /// The settings of the old server during the upgrade. Nothing may write to that server once its last commit has been
 /// published, and `pg_upgrade` rejects a slot with unread WAL. Archiving remains on, because the node continues on this
 /// server if the upgrade fails.
-const OLD_SERVER: [&str; 3] =
-    ["autovacuum=off", "max_logical_replication_workers=0", "max_worker_processes=0"];
+const OLD_SERVER: [&str; 4] = [
+    "autovacuum=off",
+    "max_logical_replication_workers=0",
+    "max_worker_processes=0",
+    "synchronous_standby_names=",
+];
 
 /// Replaces the data of a node with a copy that is upgraded for these binaries. The node's agent must not be running.
 /// The old data is left for [`copy::clear`].

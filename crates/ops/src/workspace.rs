@@ -14,14 +14,15 @@ use crate::config::AgentConfig;
 const SOCKET_DIR_BYTES_MAX: usize = 88;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The settings that isolate a private server. A copy must not take the memory of the running server, nor act in its
-/// place through subscriptions, background workers or the operator's archive.
-pub(crate) const ISOLATION: [&str; 6] = [
+/// place through subscriptions, background workers or the operator's archive. No agent confirms its commits.
+pub(crate) const ISOLATION: [&str; 7] = [
     "shared_buffers=128MB",
     "huge_pages=off",
     "max_logical_replication_workers=0",
     "max_worker_processes=0",
     "archive_mode=off",
     "ssl=off",
+    "synchronous_standby_names=",
 ];
 
 /// A scratch directory on the file system of the node's data.

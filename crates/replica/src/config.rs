@@ -209,13 +209,13 @@ impl Default for Config {
 pub struct DurabilityConfig {
     /// The default class of sessions: `local`, `quorum` or `applied`.
     pub class: Class,
-    /// The default class at the write and split endpoints, if it is stronger than `class`. It applies while the cluster
-    /// has three or more members and accepts no writes without a majority.
-    pub endpoint_class: Class,
+    /// The default class at the write and split endpoints, if it is stronger than `class`.
+    pub endpoint_class: Option<Class>,
     /// How many members, this one among them, must have a commit; 0 means a majority of the members.
     pub members: u16,
     /// The behavior while too few members respond: `block` (commits wait) or `degrade` (commits use class `local`).
-    pub on_lost_quorum: OnLostQuorum,
+    /// By default, only a cluster that has never had more than two members degrades.
+    pub on_lost_quorum: Option<OnLostQuorum>,
     /// How long a commit waits, or members are missing, until the quorum counts as lost.
     pub degrade_after_ms: u64,
     /// How long the locks of a waiting commit of class `applied` may block a peer's transaction. The commit then
@@ -223,13 +223,20 @@ pub struct DurabilityConfig {
     pub applied_wait_max_ms: u64,
 }
 
+impl DurabilityConfig {
+    /// The default class at the write and split endpoints.
+    pub fn class_at_endpoints(&self) -> Class {
+        self.endpoint_class.map_or(self.class, |class| class.max(self.class))
+    }
+}
+
 impl Default for DurabilityConfig {
     fn default() -> Self {
         Self {
-            class: Class::Local,
-            endpoint_class: Class::Local,
+            class: Class::Quorum,
+            endpoint_class: None,
             members: 0,
-            on_lost_quorum: OnLostQuorum::Block,
+            on_lost_quorum: None,
             degrade_after_ms: 10_000,
             applied_wait_max_ms: 1_000,
         }

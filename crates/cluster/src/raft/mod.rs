@@ -367,6 +367,11 @@ impl Handle {
         }
     }
 
+    /// Like [`Handle::state`], but with the main database's terms even if this handle concerns another database.
+    pub fn unprojected_state(&self) -> Arc<ClusterState> {
+        self.shared.state.borrow().clone()
+    }
+
     /// Subscribes to the replicated state.
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterState>> {
         match &self.projection {

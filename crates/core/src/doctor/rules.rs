@@ -320,7 +320,7 @@ impl Report<'_> {
                 &command,
             );
         } else if !node.synchronous {
-            let command = set("replication.durability.endpoint_class quorum");
+            let command = set("replication.durability.class quorum");
             self.add(
                 Warning,
                 "durability",

@@ -97,7 +97,7 @@ pub struct Options {
     /// hit by one of the other faults in turn, and so on.
     #[arg(long, value_name = "N", conflicts_with_all = ["runs", "faults", "beside", "saturated"])]
     mixed: Option<u32>,
-    /// `failover`: in the durability class `quorum` for all sessions, not only at the endpoints.
+    /// `failover`: sets the durability class `quorum` explicitly, for a release whose default differs.
     #[arg(long)]
     quorum: bool,
     /// `failover`: in the durability class `local`, where an acknowledged transaction may be listed as discarded.
@@ -172,11 +172,9 @@ pub fn run(binary: &Binary, options: &Options) -> Result<()> {
 fn soak(site: &mut Site, binary: &Binary, options: &Options) -> Result<()> {
     if options.quorum {
         site.set_durability("class", "quorum")?;
-    } else if options.local && options.update_from.is_none() {
+    } else if options.local {
         site.set_durability("endpoint_class", "local")?;
     }
-    // An update does not change the class of an existing cluster.
-    let is_local = options.local || (options.update_from.is_some() && !options.quorum);
     let busy = options.busy.then(BusyLoops::start);
     if options.update_from.is_some() {
         update(site, binary)?;
@@ -184,7 +182,7 @@ fn soak(site: &mut Site, binary: &Binary, options: &Options) -> Result<()> {
     let all = <Fault as clap::ValueEnum>::value_variants();
     let faults = if options.faults.is_empty() { all } else { &options.faults };
     // In class local, a new primary does not know what the failed one had not sent yet.
-    let may_lose = is_local
+    let may_lose = options.local
         && !options.beside
         && options.saturated.is_none()
         && !faults.iter().all(|fault| fault.is_planned());

@@ -119,7 +119,11 @@ async fn take_over(member: &Member, epoch: Epoch, patience: Duration) -> Option<
                     !member.replication.promises_quorum() && !term::is_wanted(member),
                 ),
             },
-            None => ("no majority responds".to_owned(), !member.needs_majority()),
+            // Of two members, the other one may have acknowledged commits that this node lacks.
+            None => (
+                "no majority responds".to_owned(),
+                !member.needs_majority() && !member.replication.promises_quorum(),
+            ),
         };
         if begun.elapsed() >= patience && may_begin {
             let received = received.get_or_insert_with(|| member.replication.spooled()).clone();

@@ -23,7 +23,8 @@ pub(super) struct Arguments {
     /// Connect to the write endpoint
     #[arg(long)]
     write: bool,
-    /// Connect as the superuser synapsedb_admin, with the password from the node's secrets/admin.password
+    /// Connect as the superuser synapsedb_admin, with the password from the node's secrets/admin.password. On a
+    /// node, its commits do not wait for other nodes
     #[arg(long)]
     admin: bool,
     /// Node ID [default: the write endpoint]; other arguments are passed to psql, such as -c 'select 1'
@@ -56,7 +57,13 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         Binaries::find(cluster.bin_dir.as_deref(), None).map(|found| found.program("psql"));
     let program = beside.ok().filter(|path| path.is_file()).unwrap_or_else(|| "psql".into());
     let mut command = Command::new(&program);
-    let (role, password) = match arguments.admin || !admin_flags.is_empty() {
+    let is_admin = arguments.admin || !admin_flags.is_empty();
+    if is_admin && node.is_some() {
+        // The administrator must be able to repair a node whose agent is down. The caller's options take precedence.
+        let options = std::env::var("PGOPTIONS").unwrap_or_default();
+        command.env("PGOPTIONS", format!("-c synchronous_commit=local {options}"));
+    }
+    let (role, password) = match is_admin {
         true => (admin::ROLE, admin_password(&cluster)?),
         false => ("synapsedb", owner_password(&cluster)?),
     };

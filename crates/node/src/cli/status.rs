@@ -9,7 +9,7 @@ use synapsedb_cluster::component::LAG_WARNING;
 use synapsedb_core::zone::Labels;
 use synapsedb_external::LinkBody;
 use synapsedb_ha::failover::api::TakeoverStatus;
-use synapsedb_ops::client::health::{get, lag_warning, lossy_failover, reason, warnings};
+use synapsedb_ops::client::health::{durability_warning, get, lag_warning, reason, warnings};
 use synapsedb_ops::layout::{Cluster, Node};
 use synapsedb_ops::supervisor;
 
@@ -253,7 +253,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
             .iter()
             .find_map(unshared_backups)
             .into_iter()
-            .chain(nodes.iter().find_map(|node| lossy_failover(node.status.as_ref()?)))
+            .chain(nodes.iter().find_map(|node| durability_warning(node.status.as_ref()?)))
             .chain(nodes.iter().filter_map(missing_heartbeats))
             .collect(),
         notes: unoptimized_agents(&nodes).into_iter().collect(),
@@ -296,11 +296,11 @@ fn unshared_backups(node: &NodeReport) -> Option<String> {
     component(node.status.as_ref()?, "backup")?["unshared"].as_str().map(str::to_owned)
 }
 
-/// Prints the warning of [`lossy_failover`], if the newest node of this host has it.
-pub(super) fn warn_of_lossy_failover(cluster: &Cluster) {
+/// Prints the warning of [`durability_warning`], if the newest node of this host has it.
+pub(super) fn warn_of_durability(cluster: &Cluster) {
     let warning = cluster.here().last().and_then(|node| {
         let (_, body) = get(node, node.ports.raft, "/status").ok()?;
-        lossy_failover(&serde_json::from_str(&body).ok()?)
+        durability_warning(&serde_json::from_str(&body).ok()?)
     });
     if let Some(warning) = warning {
         super::eprint_line(format_args!("warning: {warning}"));

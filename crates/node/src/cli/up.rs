@@ -381,7 +381,7 @@ fn report(cluster: &Cluster, ended: Result<(), StartupFailure>, headline: &str) 
                 "  There are two sample tables, users and orders: `synapsedb drop-sample` removes them.",
             );
         }
-        super::status::warn_of_lossy_failover(cluster);
+        super::status::warn_of_durability(cluster);
         return ExitCode::SUCCESS;
     };
     super::eprint_line(format_args!("synapsedb: the cluster is not ready: {}", failed.reason));

@@ -12,7 +12,7 @@ use crate::{NOTICED, binary};
 const CLASS: &str = "select synapsedb.session_durability()";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_clusters_default_to_quorum_at_the_endpoints() {
+async fn endpoint_class_applies_to_the_write_and_split_endpoints() {
     let cluster = binary().lay_out(3);
     cluster.switch_split_on();
     cluster.start().await;
@@ -308,29 +308,10 @@ async fn a_canceled_wait_is_an_error_if_a_new_cursor_or_trigger_suppresses_warni
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_operator_is_warned_if_a_failover_can_lose_commits() {
-    let mut cluster = binary().lay_out(2);
-    cluster.start().await;
+    let cluster = crate::cluster(2).await;
     let warning = "acknowledged commits can be missing after a failover";
     let status = cluster.command(&["status"]);
-    assert!(status.contains(warning) && status.contains("add a third node"), "{status}");
-    cluster.join(None);
-    cluster.wait_ready().await;
-    eventually("the warning ends", NOTICED, async || {
-        let status = cluster.binary().run(&["status", "--data", cluster.data().to_str().unwrap()]);
-        let status = String::from_utf8(status.stdout).unwrap();
-        (status.contains("HEALTHY") && !status.contains(warning)).then_some(()).ok_or(status)
-    })
-    .await;
-    let node = cluster.node(3);
-    node.stop();
-    node.configure("replication.durability.endpoint_class", "local");
-    node.start();
-    eventually("the warning names the setting", NOTICED, async || {
-        let status = cluster.binary().run(&["status", "--data", cluster.data().to_str().unwrap()]);
-        let status = String::from_utf8(status.stdout).unwrap();
-        status.contains("endpoint_class quorum").then_some(()).ok_or(status)
-    })
-    .await;
+    assert!(status.contains(warning) && status.contains("durability.class quorum"), "{status}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

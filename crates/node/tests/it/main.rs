@@ -34,6 +34,7 @@ mod ddl_results;
 mod ddl_values;
 mod ddl_warnings;
 mod deadlocks;
+mod default_durability;
 mod degraded;
 mod demo;
 mod differential;

@@ -62,22 +62,30 @@ pub fn warnings(body: &str) -> Vec<(String, String)> {
     warnings.map(|warning| (field(warning, "name"), field(warning, "text"))).collect()
 }
 
-/// The warning for a node's `/status` if its write endpoint acknowledges commits that the next primary may not have.
-pub fn lossy_failover(status: &Value) -> Option<String> {
-    let durability = &status["components"]["replication"]["status"]["durability"];
-    let remedy = match durability["members"].as_array()?.len() {
-        0 => return None,
-        1 => "add a third node with `synapsedb node join`",
-        _ => {
-            "run `synapsedb config set replication.durability.endpoint_class quorum` and `synapsedb update run`"
-        }
-    };
-    (durability["endpoint_class"] == "local").then(|| {
-        format!(
+/// The warning for a node's `/status` if the failure of one node can lose acknowledged commits or stop all commits.
+pub fn durability_warning(status: &Value) -> Option<String> {
+    let replication = &status["components"]["replication"]["status"];
+    let (node, durability) = (&replication["node"], &replication["durability"]);
+    let peers = durability["members"].as_array()?.len();
+    if durability["endpoint_class"] == "local" {
+        (peers > 0).then(|| {
             "the write endpoint uses durability class local, so acknowledged commits can be missing after a \
-             failover; {remedy}"
-        )
-    })
+             failover; run `synapsedb config set replication.durability.class quorum` and `synapsedb update run`"
+                .to_owned()
+        })
+    } else if durability["state"] == "degraded" {
+        Some(format!(
+            "durability is degraded: node {node} acknowledges commits that too few other nodes have, and they are \
+             lost if its disk fails; start the missing nodes"
+        ))
+    } else {
+        let needs_both = peers == 1 && durability["members_needed"] == 2;
+        (needs_both && durability["on_lost_quorum"] == "block").then(|| {
+            "only two members acknowledge commits, so commits wait while either is down; add a node, or set \
+             replication.durability.on_lost_quorum to degrade"
+                .to_owned()
+        })
+    }
 }
 
 /// Posts JSON to a port of a node, and returns the status code and the body.

@@ -25,7 +25,7 @@ use synapsedb_cluster::identity::Identity;
 use synapsedb_cluster::peers::PeerAddress;
 use synapsedb_cluster::{gossip, http, peers, postgres, raft, tls};
 use synapsedb_core::configuration::Settings;
-use synapsedb_core::durability::Class;
+use synapsedb_core::durability::{Class, OnLostQuorum};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::zone::{DEFAULT_PRIORITY, Labels};
 use synapsedb_ha::failover;
@@ -234,6 +234,7 @@ impl AgentConfig {
         check::ranges(&config, &document, &mut problems);
         problems.sort();
         config.resolve();
+        config.resolve_durability(document.location_of("replication.durability.class").is_some());
         config.cluster_settings.clone_from(cluster);
         problems.into_result(config)
     }
@@ -255,10 +256,6 @@ impl AgentConfig {
             // The default uses the same file, but also follows changes to that file.
             self.router.server_tls_ca_file = PathBuf::new();
         }
-        if self.router.without_majority == router::WithoutMajority::Write {
-            // Commits that wait for a quorum would defeat `router.without_majority`.
-            self.replication.durability.endpoint_class = Class::Local;
-        }
         if self.backup.store.trim().is_empty() {
             self.backup.store = dir.with_file_name(backup::FOLDER).display().to_string();
         }
@@ -266,6 +263,21 @@ impl AgentConfig {
             own(&mut self.postgres.data_dir, "pgdata");
             own(&mut self.postgres.socket_dir, "run");
             own(&mut self.postgres.password_file, "secrets/agent.password");
+        }
+    }
+
+    /// Keeps the defaults of `[replication.durability]` from overriding what the operator has chosen with other keys.
+    fn resolve_durability(&mut self, is_class_set: bool) {
+        let durability = &mut self.replication.durability;
+        if self.router.without_majority == router::WithoutMajority::Write {
+            // Commits that wait for a quorum would defeat `router.without_majority`.
+            durability.endpoint_class = Some(Class::Local);
+        }
+        if !is_class_set && durability.endpoint_class == Some(Class::Local) {
+            durability.class = Class::Local;
+        }
+        if is_class_set && durability.class > Class::Local || durability.members > 0 {
+            durability.on_lost_quorum.get_or_insert(OnLostQuorum::Block);
         }
     }
 

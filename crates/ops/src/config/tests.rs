@@ -316,3 +316,25 @@ fn the_default_password_is_allowed_only_on_loopback_addresses() {
         refusal.contains("the default password; create the cluster with POSTGRES_PASSWORD set")
     );
 }
+
+#[test]
+fn durability_defaults_to_quorum_unless_another_key_contradicts_it() {
+    use Class::{Applied, Local, Quorum};
+    let block = Some(OnLostQuorum::Block);
+    for (keys, expected) in [
+        ("", (Quorum, Quorum, None)),
+        ("endpoint_class = 'quorum'", (Quorum, Quorum, None)),
+        ("endpoint_class = 'applied'", (Quorum, Applied, None)),
+        ("endpoint_class = 'local'", (Local, Local, None)),
+        ("class = 'local'", (Local, Local, None)),
+        ("class = 'local'\nendpoint_class = 'quorum'", (Local, Quorum, None)),
+        ("class = 'quorum'\nendpoint_class = 'local'", (Quorum, Quorum, block)),
+        ("members = 2", (Quorum, Quorum, block)),
+        ("endpoint_class = 'quorum'\n[router]\nwithout_majority = 'write'", (Local, Local, None)),
+    ] {
+        let config = parse(&format!("[replication.durability]\n{keys}\n"), &[]).unwrap();
+        let it = &config.replication.durability;
+        assert_eq!((it.class, it.class_at_endpoints(), it.on_lost_quorum), expected, "{keys}");
+        assert_eq!(config.failover.incomplete, synapsedb_core::gap::IncompletePolicy::Reject);
+    }
+}

@@ -94,7 +94,7 @@ async fn of_node(agent: Arc<Agent>, warnings: Warnings) -> Result<NodeFacts> {
         certificates,
         development: config.node.development,
         tls_required: config.tls.required,
-        synchronous: durability.class != Class::Local || durability.endpoint_class != Class::Local,
+        synchronous: durability.class_at_endpoints() > Class::Local,
         writes_without_majority: config.router.without_majority == WithoutMajority::Write,
         pool_size: config.router.pool_size as u64,
         clients_max: config.router.clients_max as u64,

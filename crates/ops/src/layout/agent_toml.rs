@@ -51,12 +51,6 @@ pub(super) fn text(cluster: &Cluster, node: &Node) -> String {
         backup = ports.backup,
         stats = super::ports::stats(cluster.port_base),
     );
-    if cluster.rejects_incomplete {
-        text.push_str("\n[failover]\nincomplete = \"reject\"\n");
-    }
-    if cluster.quorum_by_default {
-        text.push_str("\n[replication.durability]\nendpoint_class = \"quorum\"\n");
-    }
     members(&mut text, cluster);
     text
 }

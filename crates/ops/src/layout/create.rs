@@ -186,8 +186,6 @@ fn save_intent(
         role_verifier: postgres::verifier(password),
         nodes: nodes.collect(),
         http_token,
-        quorum_by_default: true,
-        rejects_incomplete: true,
         limits_fetches: true,
         data: options.data.clone(),
     };

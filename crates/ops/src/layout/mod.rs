@@ -95,13 +95,8 @@ pub struct Cluster {
     /// The API token that authorizes changes over HTTP. Clusters of earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     http_token: Option<String>,
-    /// Whether the configuration of new nodes sets `endpoint_class = "quorum"`. False in clusters of earlier versions.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    quorum_by_default: bool,
-    /// Like `quorum_by_default`, for `failover.incomplete = "reject"`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    rejects_incomplete: bool,
-    /// Like `quorum_by_default`, for `router.enforce_fetch_rows_max`.
+    /// Whether the configuration of new nodes sets `router.enforce_fetch_rows_max`. False in clusters of earlier
+    /// versions.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     limits_fetches: bool,
     /// The nodes, node 1 first.

@@ -5,11 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use synapsedb_core::database::commits::Positions;
-use synapsedb_core::durability::{Class, Facts, PendingCommits, Quorum, QuorumMonitor, reached};
+use synapsedb_core::durability::{
+    Class, Facts, Members, PendingCommits, Quorum, QuorumMonitor, reached,
+};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_spool::Tail;
 
-use super::{Ack, Durability, GateStatus, Members, name};
+use super::{Ack, Durability, GateStatus, name};
 
 /// How many commits are tracked individually; beyond this limit, adjacent commits are released together.
 const ENTRIES_MAX: usize = 8192;
@@ -39,8 +41,7 @@ struct ClassState {
 
 impl ClassState {
     fn new(class: Class, durability: &Durability) -> Self {
-        let config = durability.config();
-        let watch = QuorumMonitor::new(config.on_lost_quorum, config.degrade_after_ms);
+        let watch = QuorumMonitor::new(durability.config().degrade_after_ms);
         Self { class, pending: PendingCommits::new(ENTRIES_MAX), watch }
     }
 
@@ -97,7 +98,7 @@ impl<'a> Gate<'a> {
         }
         let (acks, connected) = self.durability.acks(&self.members);
         let needed = self.members.needed;
-        let facts = Facts { connected, needed, waiting_ms: None };
+        let facts = Facts { connected, needed, on_lost: self.members.on_lost, waiting_ms: None };
         let now_ms = self.durability.now_ms();
         let through = |of: fn(&Ack) -> Lsn| reached(acks.iter().map(of), needed);
         self.durable.look(self.durability, through(|ack| ack.durable), facts, now_ms);
@@ -137,8 +138,8 @@ impl<'a> Gate<'a> {
 /// Logs a change of the quorum state. Only a class that the cluster uses by default needs an operator's attention.
 fn tell(durability: &Durability, class: Class, state: Quorum, facts: Facts) {
     let what = name(class);
-    let ours = class <= durability.config().class;
-    let Facts { connected, needed, waiting_ms } = facts;
+    let ours = class <= durability.endpoint_class();
+    let Facts { connected, needed, waiting_ms, .. } = facts;
     let waiting_ms = waiting_ms.unwrap_or_default();
     match state {
         Quorum::Met if ours => {

@@ -24,10 +24,12 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use synapsedb_core::deadlock::CommitQuorum;
-use synapsedb_core::durability::{Class, OnLostQuorum, Quorum, is_outside_quorum, needed, reached};
+use synapsedb_core::durability::{
+    Class, Members, OnLostQuorum, Quorum, is_outside_quorum, needed, reached,
+};
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::state::{ClusterState, MemberStatus};
+use synapsedb_core::state::ClusterState;
 use synapsedb_replica::config::DurabilityConfig;
 use synapsedb_replica::this_node::ThisNode;
 use tokio::sync::Notify;
@@ -36,6 +38,10 @@ use self::api::{DurabilityBody, DurabilityMemberBody};
 
 /// How long immediate acknowledgments are requested after a waiting session was seen.
 const HURRY_MS: u64 = 10_000;
+
+/// How long immediate acknowledgments are requested after a commit whose class is unknown. It may be one of the agent's
+/// own commits, which do not wait.
+const DEFAULT_CLASS_HURRY_MS: u64 = 1_000;
 
 /// Acknowledgments of class `quorum` that take longer than this could be mistaken for a wait of class `applied`. It is
 /// less than the time for which the deadlock detector observes a wait.
@@ -94,6 +100,10 @@ pub struct Durability {
     quorum_until_ms: AtomicU64,
     /// Until when commits are expected whose class is unknown or `applied`, in milliseconds since `started`.
     any_class_until_ms: AtomicU64,
+    /// Until when commits of the default class are expected, in milliseconds since `started`.
+    default_class_until_ms: AtomicU64,
+    /// Whether the server has no synchronous standby, because this node is the only member.
+    is_standby_omitted: AtomicBool,
     /// The number of waiting sessions.
     waiting: AtomicU64,
     /// Why the server does not enforce the class.
@@ -119,6 +129,8 @@ impl Durability {
             hurry_until_ms: AtomicU64::new(0),
             quorum_until_ms: AtomicU64::new(0),
             any_class_until_ms: AtomicU64::new(0),
+            default_class_until_ms: AtomicU64::new(0),
+            is_standby_omitted: AtomicBool::new(false),
             waiting: AtomicU64::new(0),
             not_in_force: Mutex::new(Some(starting)),
             has_failed_to_enforce: AtomicBool::new(false),
@@ -153,13 +165,23 @@ impl Durability {
         let holds = |until_ms: &AtomicU64| now_ms < until_ms.load(Ordering::Relaxed);
         // The server does not show for which class a session waits; only the endpoints' markers do.
         let is_quorum_only = holds(&self.quorum_until_ms) && !holds(&self.any_class_until_ms);
-        if holds(&self.hurry_until_ms) && !is_quorum_only {
+        if self.is_standby_omitted.load(Ordering::Relaxed) {
+            Class::Local
+        } else if holds(&self.hurry_until_ms) && !is_quorum_only {
             Class::Applied
         } else if holds(&self.quorum_until_ms) {
-            self.config().class.max(self.config().endpoint_class).max(Class::Quorum)
-        } else {
+            self.endpoint_class().max(Class::Quorum)
+        } else if holds(&self.default_class_until_ms) {
             self.config().class
+        } else {
+            Class::Local
         }
+    }
+
+    /// The publisher has read a local commit, whose session presumably has the default class.
+    pub(crate) fn expect_default_class(&self) {
+        let until_ms = self.now_ms() + DEFAULT_CLASS_HURRY_MS;
+        self.default_class_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
     /// The publisher has read an endpoint commit whose session may wait for other members.
@@ -180,32 +202,37 @@ impl Durability {
 
     /// The default class at the write and split endpoints.
     pub fn endpoint_class(&self) -> Class {
-        let DurabilityConfig { class, endpoint_class, .. } = *self.config();
-        // With two members, a quorum would stop all writes whenever one of them is down.
-        if endpoint_class > class && self.members().peers.len() >= 2 {
-            endpoint_class
-        } else {
-            class
+        self.config().class_at_endpoints()
+    }
+
+    /// Whether endpoint commits wait for other members by default.
+    pub fn promises_quorum(&self) -> bool {
+        self.endpoint_class() > Class::Local && !self.members().is_alone
+    }
+
+    /// Whether the server needs its synchronous standby. The default commits of the only member would wait for nothing
+    /// but its agent. Unlike a change of `synchronous_commit`, naming the standby also affects running statements.
+    fn needs_standby(&self) -> bool {
+        self.endpoint_class() == Class::Local
+            || !self.node.raft.has_current_state()
+            || !self.members().is_alone
+    }
+
+    /// Makes commits wait before the stream has started, which takes until a majority responds. The slot must exist.
+    pub(crate) async fn enforce_before_publishing(&self) {
+        if self.config().class > Class::Local
+            && !self.members().is_alone
+            && let Ok(client) = self.node.shared_sql().await
+        {
+            // The monitor repeats this, and reports a failure.
+            let _ = settings::put_in_force(&client, self.config().class, true).await;
         }
     }
 
-    /// The peers whose acknowledgments count, and how many members are needed.
     fn members(&self) -> Members {
-        let state = self.node.raft.state();
-        let mut peers: BTreeMap<NodeId, Option<Incarnation>> =
-            self.node.peers.others().into_iter().map(|node| (node, None)).collect();
-        // To be safe, a configured member counts before it is registered, and before Raft's state is known.
-        for (node, member) in &state.members {
-            match member.status {
-                MemberStatus::Active | MemberStatus::Leaving => {
-                    peers.insert(*node, Some(member.incarnation))
-                }
-                MemberStatus::Joining | MemberStatus::Removed => peers.remove(node),
-            };
-        }
-        peers.remove(&self.node.identity.node);
-        let needed = needed(peers.len() + 1, usize::from(self.config().members));
-        Members { peers, needed }
+        let (node, config) = (&self.node, self.config());
+        let (state, needed) = (node.raft.unprojected_state(), usize::from(config.members));
+        Members::of(&state, node.identity.node, node.peers.others(), needed, config.on_lost_quorum)
     }
 
     /// The members' acknowledgements, and the number of connected members, this one included.
@@ -269,16 +296,18 @@ impl Durability {
     /// Whether a commit that waits for other members is never released before a majority has it.
     pub fn always_awaits_majority(&self, state: &ClusterState) -> bool {
         let (config, voters) = (self.config(), state.active_nodes().count());
-        config.on_lost_quorum == OnLostQuorum::Block
+        // Only a primary with a term asks, and a cluster that has had a term blocks by default.
+        config.on_lost_quorum != Some(OnLostQuorum::Degrade)
+            && !matches!(self.view.lock().durable, Quorum::Degraded(_))
             && needed(voters, usize::from(config.members)) > voters / 2
             && !self.has_failed_to_enforce.load(Ordering::Relaxed)
     }
 
-    /// Why the class is not enforced, if it is not. Class `local` needs no enforcement.
+    /// Why the class is not enforced, if it is not. Class `local` and a single member need no enforcement.
     pub fn not_in_force(&self) -> Option<String> {
         let reason = self.not_in_force.lock().clone()?;
         let class = self.endpoint_class();
-        (class > Class::Local)
+        self.promises_quorum()
             .then(|| format!("durability class {} is not in force: {reason}", name(class)))
     }
 
@@ -316,7 +345,7 @@ impl Durability {
             reason,
             state,
             since_ms: since_ms.map(|since| self.now_ms().saturating_sub(since)),
-            on_lost_quorum: match self.config().on_lost_quorum {
+            on_lost_quorum: match members.on_lost {
                 OnLostQuorum::Block => "block",
                 OnLostQuorum::Degrade => "degrade",
             },
@@ -343,13 +372,6 @@ impl Durability {
             Quorum::Degraded(since) => ("degraded", Some(since)),
         }
     }
-}
-
-/// The peers that count, with their incarnations according to Raft, and how many members are needed.
-#[derive(Clone, Debug, Default)]
-struct Members {
-    peers: BTreeMap<NodeId, Option<Incarnation>>,
-    needed: usize,
 }
 
 /// A peer's stream of this node's transactions, on which it acknowledges them.

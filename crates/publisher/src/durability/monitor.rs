@@ -12,7 +12,6 @@ use synapsedb_cluster::runtime::tick;
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::time::Timestamp;
 use synapsedb_pg::client::Client;
-use synapsedb_pg::quote;
 use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::{POLL_TIMEOUT, timing};
 
@@ -93,12 +92,18 @@ impl<'a> Monitor<'a> {
         let mut looked_at_settings: Option<Instant> = None;
         let mut writes = durability.node.writes.watch();
         loop {
-            if writes.take_due() || monitor.has_work() {
+            let needs_standby = durability.needs_standby();
+            let is_outdated = durability.is_standby_omitted.swap(!needs_standby, Ordering::Relaxed)
+                == needs_standby;
+            if is_outdated {
+                looked_at_settings = None;
+            }
+            if writes.take_due() || is_outdated || monitor.has_work() {
                 if looked_at_settings.is_none_or(|at| at.elapsed() > SETTINGS) {
-                    monitor.put_in_force().await;
+                    monitor.put_in_force(needs_standby).await;
                     looked_at_settings = Some(Instant::now());
                 }
-                if !monitor.look().await? {
+                if !monitor.look(needs_standby).await? {
                     looked_at_settings = None;
                 }
                 // A changed setting must be detected even if no further write follows the change.
@@ -119,10 +124,10 @@ impl<'a> Monitor<'a> {
             || self.durability.not_in_force.lock().is_some()
     }
 
-    async fn put_in_force(&self) {
+    async fn put_in_force(&self, needs_standby: bool) {
         let class = self.durability.config().class;
         let outcome = match self.durability.node.database().is_main() {
-            true => settings::put_in_force(&self.client, class).await,
+            true => settings::put_in_force(&self.client, class, needs_standby).await,
             false => Ok(()),
         };
         let reason = outcome.err().map(|error| format!("{error:#}"));
@@ -136,10 +141,10 @@ impl<'a> Monitor<'a> {
     }
 
     /// Polls the waiting sessions. Returns whether the server still has the standby that the agent configured.
-    async fn look(&mut self) -> Result<bool> {
+    async fn look(&mut self, needs_standby: bool) -> Result<bool> {
         let row =
             self.client.query_one_again(include_str!("sql/waiting_sessions.sql"), &[]).await?;
-        let asked = row.get::<_, String>(1) == quote::ident(settings::STANDBY);
+        let asked = row.get::<_, String>(1) == settings::standby_names(needs_standby);
         let waiting = u64::try_from(row.get::<_, i64>(0)).unwrap_or_default();
         self.durability.waiting.store(waiting, Ordering::Relaxed);
         if waiting > 0 {

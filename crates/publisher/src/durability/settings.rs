@@ -18,11 +18,11 @@ pub fn level(class: Class) -> &'static str {
     }
 }
 
-/// Makes the server's commits wait for the publisher, with `class` as the default. Idempotent.
+/// Makes `class` the server's default, and makes its commits wait for the publisher if it `needs_standby`. Idempotent.
 ///
 /// # Errors
 /// The server reports an error, or has externally configured synchronous standbys, which are left unchanged.
-pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
+pub(crate) async fn put_in_force(client: &Client, class: Class, needs_standby: bool) -> Result<()> {
     let row = client.query_one(include_str!("sql/durability_settings.sql"), &[]).await?;
     let (names, commit): (String, String) = (row.get(0), row.get(1));
     let ours = quote::ident(STANDBY);
@@ -34,19 +34,26 @@ pub(crate) async fn put_in_force(client: &Client, class: Class) -> Result<()> {
     }
     // `off` guarantees even less than `local`, and the server's operator may have set it.
     let fits = commit == level(class) || (class == Class::Local && commit == "off");
-    if names == ours && fits {
+    let wanted = standby_names(needs_standby);
+    if names == wanted && fits {
         return Ok(());
     }
     if !fits {
         set(client, "synchronous_commit", level(class)).await?;
     }
-    set(client, "synchronous_standby_names", &ours).await?;
+    set(client, "synchronous_standby_names", &wanted).await?;
     client.query("select pg_catalog.pg_reload_conf()", &[]).await?;
     tracing::info!(
         class = super::name(class),
+        is_only_member = !needs_standby,
         "commits on this server now wait according to their durability class"
     );
     Ok(())
+}
+
+/// The value of `synchronous_standby_names`.
+pub(super) fn standby_names(needs_standby: bool) -> String {
+    if needs_standby { quote::ident(STANDBY) } else { String::new() }
 }
 
 async fn set(client: &Client, name: &str, value: &str) -> Result<()> {

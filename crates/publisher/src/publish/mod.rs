@@ -152,6 +152,9 @@ async fn read(
         settings::suspend_without_slot(&recent.node, &slot).await?;
     }
     let slot_lsn = bootstrap::ensure_slot(&recent.node, &slot, &tail, writer).await?;
+    if recent.node.database().is_main() {
+        durability.enforce_before_publishing().await;
+    }
     let own = recent.spools.get(recent.node.identity.node);
     let last = own.and_then(|(_, spool)| guard::last(&spool));
     // If the slot is before the spool's last transaction, the WAL must contain that transaction.
@@ -590,6 +593,7 @@ impl<'a> Publisher<'a> {
         let is_local = matches!(self.open, OpenTransaction::Local { .. });
         if !std::mem::take(&mut self.is_probe) && is_local {
             self.recent.node.writes.report();
+            self.durability.expect_default_class();
         }
         let may_wait = is_local && self.endpoint.may_wait();
         if is_local && self.endpoint.may_await_visibility() {

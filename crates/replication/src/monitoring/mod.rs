@@ -304,13 +304,14 @@ impl ReplicationService for Handle {
     }
 
     fn promises_quorum(&self) -> bool {
-        self.parts.durability.endpoint_class() > Class::Local
+        self.parts.durability.promises_quorum()
     }
 
     fn endpoint_synchronous_commit(&self) -> Option<&'static str> {
-        let class = self.parts.durability.endpoint_class();
-        (class > self.parts.recent.node.config.durability.class)
-            .then(|| synapsedb_publisher::durability::settings::level(class))
+        // This also applies if `class` is as strong, because during an update the primary can still default to `local`.
+        let config = &self.parts.recent.node.config.durability;
+        (config.endpoint_class > Some(Class::Local))
+            .then(|| synapsedb_publisher::durability::settings::level(config.class_at_endpoints()))
     }
 
     fn commit_delay(&self) -> Duration {

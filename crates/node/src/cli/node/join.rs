@@ -62,7 +62,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         None => join.on_this_host(&arguments.data.cluster()?, arguments.source, progress),
     })?);
     if let Ok(cluster) = arguments.data.cluster() {
-        status::warn_of_lossy_failover(&cluster);
+        status::warn_of_durability(&cluster);
     }
     Ok(ExitCode::SUCCESS)
 }
