@@ -10,6 +10,7 @@
 //! | | | [`prefetch`], [`parallel`], [`switchover`], [`two_phase`] |
 //! | **plan** | `(desired, actual) -> Vec<Action>`; applying the plan leads to an empty plan | [`sequence`] |
 //! | **decide** | `(facts) -> Decision` | [`ddl_lock`], [`deadlock`], [`delivery`], [`drift`], [`conflict`] |
+//! | | | [`spool_limit`] |
 //! | | | [`certificates`], [`disk`], [`doctor`], [`election`], [`gap`], [`hba`], [`link`], [`reseed`], [`suspect`] |
 //! | | | [`failover`], [`guard`], [`outcome`], [`policy`], [`readiness`], [`source`], [`term`], [`verify`] |
 //! | | | [`unanswered`] |
@@ -55,6 +56,7 @@ pub mod rewrite;
 pub mod sequence;
 pub mod shard;
 pub mod source;
+pub mod spool_limit;
 pub mod stall;
 pub mod state;
 pub mod suspect;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow};
 use serde::{Deserialize, Serialize};
-use synapsedb_pg::quote;
 use synapsedb_pg::sql::{self, SqlError, Statement, StatementPosition};
 
 /// The prefix of the messages that carry DDL in the spool.
@@ -183,14 +182,16 @@ impl SentTexts {
             }
         }
         if !temporary.is_empty() {
-            match sql::without_granted(&ddl.query, &temporary) {
-                Ok(None) => return Ok(None),
-                Ok(Some(granted)) => ddl.query = granted,
-                Err(_) => {}
-            }
+            let Some(granted) = sql::without_granted(&ddl.query, &temporary) else {
+                return Ok(None);
+            };
+            ddl.query = granted;
         }
         if ddl.settings.is_some() {
-            ddl.query = with_computed_values(&ddl.query, bound.as_deref(), &captured.computed);
+            if let Some(bound) = bound {
+                ddl.query = sql::with_bound(&ddl.query, &bound);
+            }
+            ddl.query = sql::with_defaults(&ddl.query, &captured.computed);
             ddl.query = sql::with_clock_values(&ddl.query, &captured.clock);
             if let Some(login) = captured.login {
                 ddl.query = sql::with_session_user(&ddl.query, &ddl.tag, &login);
@@ -218,29 +219,6 @@ impl SentTexts {
         }
         Ok(Some(serde_json::to_vec(&ddl)?))
     }
-}
-
-/// The statement with the values that it has computed on this node. If they cannot be inserted, the result is a
-/// statement that fails, so that the peers quarantine it instead of computing their own values.
-fn with_computed_values(
-    query: &str,
-    bound: Option<&str>,
-    defaults: &BTreeMap<String, Option<String>>,
-) -> String {
-    let rewritten = match bound {
-        Some(bound) => sql::with_bound(query, bound),
-        None if defaults.is_empty() => Ok(query.to_owned()),
-        None => sql::with_defaults(query, defaults),
-    };
-    rewritten.unwrap_or_else(|error| {
-        let message =
-            format!("could not replicate the values that a statement has computed: {error}");
-        let (message, query) = (quote::literal(&message), quote::literal(query));
-        let block = format!(
-            "begin raise feature_not_supported using message = {message}, detail = {query}; end"
-        );
-        format!("do {}", quote::literal(&block))
-    })
 }
 
 /// A query string, split into statements.
@@ -277,7 +255,7 @@ impl ParsedQuery {
         let found = match &self.statements {
             Ok(statements) => sql::fired(statements, tag, place),
             // A grammar newer than the parser's: a single statement needs no splitting.
-            Err(_) if !text.trim_end_matches([';', ' ', '\n']).contains(';') => {
+            Err(_) if !text.trim_end_matches([';', ' ', '\n', '\t']).contains(';') => {
                 return Ok(Some(text.to_owned()));
             }
             Err(error) => {
@@ -370,7 +348,7 @@ mod tests {
         let mut texts = SentTexts::default();
         let grant =
             r#""tag":"GRANT","ordinal":1,"query":"grant select on a, b to r","temporary":["a"]"#;
-        assert_eq!(told(&mut texts, 1, grant).unwrap().to_lowercase(), "grant select on b to r");
+        assert_eq!(told(&mut texts, 1, grant).unwrap(), "grant select on  b  to r");
         let grant =
             r#""tag":"GRANT","ordinal":1,"query":"grant select on a to r","temporary":["a"]"#;
         assert_eq!(told(&mut texts, 1, grant), None);

@@ -84,8 +84,8 @@ async fn backends(agent: &Agent) -> Result<Vec<Backend>> {
         backends.push(Backend {
             pid: row.get("pid"),
             kind,
-            role: row.get("role"),
-            statement: row.get("statement"),
+            role: client.lossy_text(row.get("role")),
+            statement: client.lossy_text(row.get("statement")),
             transaction_start: time("transaction_start_us"),
             wait,
         });

@@ -154,7 +154,8 @@ impl Context {
             &serde_json::from_str::<Parameters>(&job.parameters)?.sealed,
             &agent.key_file,
         )?;
-        let (name, main) = (format!("synapsedb_{}_{id}", job.kind), agent.postgres.local());
+        let name = format!("synapsedb_{}_{id}", job.kind);
+        let main = agent.postgres.local().with_server_conversion();
         // Without a space in the name, the server treats the session's DDL like that of a user.
         let local = main.in_database(job.database.as_ref().unwrap_or(&main.database)).named(&name);
         let mut remote = settings::pinned(&request.remote()?.named(&name));

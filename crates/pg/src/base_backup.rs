@@ -64,7 +64,7 @@ impl BaseBackup {
             rate.unwrap_or_default(),
             if options.since.is_some() { ", INCREMENTAL" } else { "" }
         );
-        let connection = Connection::connect(config, true).await?;
+        let connection = Connection::open(config, true, None).await?;
         let (mut reader, mut writer) = connection.split();
         if let Some(manifest) = &options.since {
             upload(&mut reader, &mut writer, manifest).await?;
@@ -182,7 +182,7 @@ fn unknown() -> Error {
 ///
 /// Errors with 53400 when `max_replication_slots` is reached.
 pub async fn keep_wal(config: &Config, slot: &str) -> Result<()> {
-    let mut connection = Connection::connect(config, true).await?;
+    let mut connection = Connection::open(config, true, None).await?;
     let sql = format!("CREATE_REPLICATION_SLOT {} PHYSICAL RESERVE_WAL", quote::ident(slot));
     let made = connection.query(&sql).await;
     connection.close().await;
@@ -210,7 +210,7 @@ impl Wal {
         from: Lsn,
         timeline: u32,
     ) -> Result<Self> {
-        let connection = Connection::connect(config, true).await?;
+        let connection = Connection::open(config, true, None).await?;
         let (mut reader, mut writer) = connection.split();
         let slot = slot.map(|slot| format!("SLOT {} ", quote::ident(slot))).unwrap_or_default();
         let sql = format!("START_REPLICATION {slot}PHYSICAL {from} TIMELINE {timeline}");

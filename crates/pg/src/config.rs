@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use crate::encoding::Charsets;
 use crate::error::{Error, ErrorKind, Result};
 use crate::scram::KeyCache;
 use crate::tls::{self, SslMode, Tls};
@@ -44,6 +45,9 @@ pub struct Config {
     pub keys: KeyCache,
     /// The oldest major version that is accepted.
     pub version_min: u32,
+    /// If set, text is converted [without loss](crate::encoding) in every database encoding. Such text is only
+    /// meaningful in a database of the same encoding, and the session must not change `client_encoding`.
+    pub exact_text: Option<Charsets>,
 }
 
 impl Default for Config {
@@ -61,6 +65,7 @@ impl Default for Config {
             tls: Tls::default(),
             keys: KeyCache::default(),
             version_min: crate::conn::session::SERVER_VERSION_MIN,
+            exact_text: None,
         }
     }
 }
@@ -152,6 +157,13 @@ impl Config {
     #[must_use]
     pub fn in_database(&self, database: &str) -> Self {
         Self { database: database.to_owned(), ..self.clone() }
+    }
+
+    /// The same login for a session in which the server converts text: one that runs a user's script, or exchanges text
+    /// with a database of another encoding.
+    #[must_use]
+    pub fn with_server_conversion(&self) -> Self {
+        Self { exact_text: None, ..self.clone() }
     }
 
     /// The options in the `-c name=value` form of the start-up parameter `options`.

@@ -5,13 +5,15 @@
 //! with pipelining left to the caller). [`replication`] reads a logical slot, [`pgoutput`] decodes the slot's messages,
 //! [`base_backup`] copies a server and its WAL, [`wire`] defines the messages of both directions, [`sql`] analyzes
 //! statements with PostgreSQL's parser, [`quote`] quotes identifiers and literals, and [`scram`] implements password
-//! verifiers and authentication. [`wal`] reads WAL records without logical decoding.
+//! verifiers and authentication. [`wal`] reads WAL records without logical decoding, and [`encoding`] converts
+//! the text of databases that are not in UTF-8.
 
 pub mod backup_filter;
 pub mod base_backup;
 pub mod client;
 pub mod config;
 pub mod conn;
+pub mod encoding;
 pub mod error;
 mod libpq;
 pub mod pgoutput;

@@ -161,6 +161,28 @@ pub fn check(message: &[u8]) -> Result<(), DecodeError> {
     }
 }
 
+/// Whether an insert, update or delete has a value in text format that is not UTF-8. `is_exempt` receives the column
+/// number and the bytes of such a value. A malformed message is left to [`decode`].
+pub fn has_invalid_text(message: &[u8], is_exempt: impl Fn(usize, &[u8]) -> bool) -> bool {
+    let mut input = Input { message, rest: message };
+    let mut search = || -> Result<bool, &'static str> {
+        input.bytes(5)?;
+        while input.u8().is_ok() {
+            for column in 0..usize::from(input.u16()?) {
+                let kind @ (b't' | b'b') = input.u8()? else { continue };
+                let length = input.u32()?;
+                let value = input.bytes(length)?;
+                let is_valid = || value.is_ascii() || std::str::from_utf8(value).is_ok();
+                if kind == b't' && !is_valid() && !is_exempt(column, value) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    };
+    search().unwrap_or(false)
+}
+
 /// A fast path of [`read`] for frequent messages.
 fn skip(input: &mut Input<'_>) -> Result<(), &'static str> {
     let kind = input.rest.first().copied();

@@ -8,7 +8,7 @@
 //! [`synapsedb_spool`] → (mTLS) → the peer's spool of this origin → [`synapsedb_apply`]. Every node stores the spools
 //! of all origins, so a peer can forward the transactions of a failed origin.
 //!
-//! **Layers:** `installed` · `lifecycle` · `wal_entries` ← `monitoring` ← `orphans` ← `task` ←
+//! **Layers:** `installed` · `lifecycle` · `trimming` · `wal_entries` ← `monitoring` ← `orphans` ← `task` ←
 //! `instance` · `wal_scanner` ← `databases` · `offline` ← `backlog`
 
 pub mod backlog;
@@ -20,6 +20,7 @@ mod monitoring;
 pub mod offline;
 mod orphans;
 mod task;
+mod trimming;
 pub mod wal_entries;
 pub mod wal_scanner;
 

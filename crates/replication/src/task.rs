@@ -30,6 +30,7 @@ use tokio::task::JoinSet;
 use super::lifecycle::removal;
 use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
+use super::trimming::trim;
 
 /// How often progress is read and reported to the peers, and the spools are trimmed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -578,37 +579,5 @@ async fn look_at_local(recent: &RecentWrites, client: &client::Client) -> Result
     }
     recent.node.metrics.not_replicated(&found);
     recent.node.activity.set_not_replicated(found);
-    Ok(())
-}
-
-/// Trims the transactions that every member has applied and that are `stable`, and those beyond the size limit.
-fn trim(recent: &RecentWrites, stable: &VersionVector) -> Result<()> {
-    let view = recent.node.gossip.view();
-    let members = recent.node.other_members();
-    for (origin, (_, spool)) in recent.spools.all() {
-        let mut least = (origin != recent.node.identity.node)
-            .then(|| recent.node.applied.durable().get(origin));
-        for member in recent.node.peers.others().into_iter().filter(|member| *member != origin) {
-            // The applied positions of an earlier incarnation do not hold for the copy that replaces it.
-            let life = members.get(&member);
-            let seen = view
-                .members
-                .get(&member)
-                .filter(|seen| life.is_none_or(|life| *life == seen.incarnation));
-            let facts = seen.and_then(|seen| seen.facts.as_ref());
-            let applied = facts.map_or(Lsn::ZERO, |facts| facts.applied.get(origin));
-            least = Some(least.map_or(applied, |least| least.min(applied)));
-        }
-        // Writes that may still conflict with a concurrent write are read again at the next start.
-        let least = least.map(|least| least.min(stable.get(origin)));
-        if let Some(least) = least.filter(|least| *least > Lsn::ZERO) {
-            spool.trim(least)?;
-        }
-        if let Some(gone) = spool.enforce_limit()? {
-            tracing::error!(%origin, through = %gone, "the spool exceeded its size limit \
-                (replication.spool.bytes_max): its oldest transactions were deleted. A member that has not applied \
-                them must be re-seeded");
-        }
-    }
     Ok(())
 }

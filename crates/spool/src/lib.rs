@@ -57,7 +57,7 @@ pub struct Config {
     pub segment_bytes: u64,
     /// A larger transaction is split into frames of about this size.
     pub frame_bytes: usize,
-    /// The total size of one origin's segments above which [`Spool::enforce_limit`] deletes the oldest.
+    /// The total size of one origin's segments above which [`Spool::enforce_limit`] may delete the oldest.
     pub bytes_max: u64,
     /// A single frame, and so a single message, is never larger than this.
     pub frame_bytes_max: u64,
@@ -292,17 +292,18 @@ impl Spool {
         Ok(freed)
     }
 
-    /// Deletes the oldest segments, except the last one, while their total size exceeds [`Config::bytes_max`]. Returns
-    /// the last deleted commit LSN, if any. A node that has not applied it must be reseeded.
+    /// Deletes the oldest segments, except the last one, while their total size exceeds [`Config::bytes_max`], but no
+    /// transaction after `through`. Returns the last deleted commit LSN, if any. A node that has not applied it must be
+    /// reseeded.
     ///
     /// # Errors
     /// [`SpoolError::Io`] when a file cannot be deleted; it and all later ones are kept.
-    pub fn enforce_limit(&self) -> Result<Option<Lsn>, SpoolError> {
+    pub fn enforce_limit(&self, through: Lsn) -> Result<Option<Lsn>, SpoolError> {
         let mut gone = None;
         let bytes_max = self.shared.config.bytes_max;
         self.delete_oldest(
             |bytes, next| {
-                let over = bytes > bytes_max;
+                let over = bytes > bytes_max && next.before <= through;
                 gone = if over { Some(next.before) } else { gone };
                 over
             },

@@ -464,6 +464,7 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
             let mut target =
                 attached::target(url).map_err(|why| anyhow::anyhow!("postgres.url {why}"))?;
             target.connect_timeout_ms = operation_login_timeout_ms(config);
+            target.exact_text = Some(Default::default());
             target.tls.root_file.get_or_insert_with(|| config.tls.ca.clone());
             if config.tls.required {
                 target.tls.mode = target.tls.mode.max(SslMode::Require);
@@ -480,6 +481,7 @@ fn login(config: &Config) -> Result<synapsedb_pg::Config> {
             password: password()?,
             database: config.database.clone(),
             connect_timeout_ms: operation_login_timeout_ms(config),
+            exact_text: Some(Default::default()),
             ..synapsedb_pg::Config::default()
         }),
     }

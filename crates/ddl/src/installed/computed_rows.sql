@@ -67,8 +67,6 @@ begin
         fetch batches into batch;
         exit when not found;
         sent := sent + 1;
-        -- Fails on text that is invalid in the database encoding, which the agent could not read.
-        perform length(convert_to(batch, getdatabaseencoding()), getdatabaseencoding());
         perform synapsedb.tell_statement('ALTER TABLE',
             format('select synapsedb.hear_values(%L)', format('[[0,[],[],"%s",%s],%s]', id, sent, batch)), current_user);
     end loop;

@@ -17,6 +17,8 @@ set search_path = pg_catalog, pg_temp set enable_seqscan = off set jit = off as 
 declare
     entry bigint;
     place tid;
+    -- Fails on text that is invalid in the database encoding, which the agent could not read.
+    characters constant integer := length(convert_to(payload, getdatabaseencoding()), getdatabaseencoding());
     is_coordinated constant boolean := synapsedb.require_ddl_lock();
     -- The insert must queue the trigger check_ddl_lock. A deferrable trigger that is enabled ALWAYS would slow down apply workers.
     is_replica constant boolean := is_coordinated and current_setting('session_replication_role') = 'replica';

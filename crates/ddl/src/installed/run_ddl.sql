@@ -46,7 +46,7 @@ $rewind$;
 
 -- Runs a statement as a role, or as the caller if the role is null. Other sessions queue behind a lock request, so each attempt
 -- waits briefly and a pause follows it. The caller's lock_timeout limits the total time. The short deadlock_timeout makes
--- autovacuum give way during an attempt.
+-- autovacuum give way during an attempt. A statement that has only just fit into the stack at its origin needs more of it here.
 create or replace function synapsedb.run_with_lock_retries(as_role text, with_path text, statement text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp set deadlock_timeout = '80ms' as $retry$
 declare
@@ -54,6 +54,7 @@ declare
     prepared constant bigint := synapsedb.protocol_statements();
     deadline timestamptz;
     attempt_ms integer := 100;
+    has_more_stack boolean := false;
     ignored text;
 begin
     loop
@@ -66,7 +67,14 @@ begin
             end if;
             ignored := pg_catalog.set_config('lock_timeout', own_timeout, true);
             return;
-        exception when lock_not_available then
+        exception when statement_too_complex then
+            if has_more_stack or synapsedb.protocol_statements() <> prepared then
+                raise;
+            end if;
+            has_more_stack := true;
+            ignored := set_config('max_stack_depth', (pg_size_bytes(current_setting('max_stack_depth')) / 1024 + 256)::text, true);
+            continue;
+        when lock_not_available then
             deadline := coalesce(deadline, clock_timestamp() + nullif(own_timeout, '0')::interval);
             -- A rollback does not restore a prepared statement that the role's code has deallocated.
             if clock_timestamp() >= deadline or synapsedb.protocol_statements() <> prepared then

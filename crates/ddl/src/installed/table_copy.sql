@@ -90,8 +90,6 @@ begin
             query := case when width = 0 then format('insert into %s select from generate_series(1, %s)', relation, cardinality(batch))
                 else format('insert into %s (%s) overriding system value values %s', relation, columns, array_to_string(batch, ','))
                 end;
-            -- Fails on text that is invalid in the database encoding, which the agent could not read.
-            perform length(convert_to(query, getdatabaseencoding()), getdatabaseencoding());
             if is_exact then
                 perform synapsedb.tell_statement('ALTER TABLE', format('%sselect synapsedb.move_rows(%L, %L, %L) where %s', prefix,
                     relation, query, synapsedb.copy_search_path(relation, ddl_path), coalesce(condition, 'true')), current_user);

@@ -56,8 +56,9 @@ select a.pid::oid as pid,
         then pg_catalog.substring(a.application_name, '^synapsedb apply ([0-9]+)$') end
         as apply_origin,
     coalesce(a.backend_type = 'client backend' and a.usename <> current_user, false) as is_client,
-    coalesce(a.usename::text, '') as role,
-    coalesce(pg_catalog.left(a.query, 1024), '') as statement,
+    -- As bytes, because each has the encoding of its own database.
+    pg_catalog.textsend(coalesce(a.usename::text, '')) as role,
+    pg_catalog.substr(pg_catalog.textsend(coalesce(a.query, '')), 1, 1024) as statement,
     (extract(epoch from a.xact_start) * 1000000)::bigint as transaction_start_us,
     a.wait_event is not distinct from 'SyncRep' and a.datname = pg_catalog.current_database() as is_committing,
     case when a.wait_event = 'PgSleep' then (extract(epoch from a.query_start) * 1000000)::bigint end as sleeping_since_us,

@@ -37,6 +37,21 @@ alter table t alter v type float8 using random()
 create function unstable() returns float8 language plpgsql stable as 'begin return random(); end'
 !0A000 alter table t add r float8 default unstable()
 
+-- long_statements
+create table t (id int primary key); insert into t values (1); create table p (v text) partition by list (v)
+create procedure run(statement text) language plpgsql as $$ begin
+    execute format(statement, repeat('chr(97) || ', 200) || 'pg_backend_pid()', repeat(' ', 1100000)); end $$
+call run('alter table t add a text default %s not null, add b text default null || user collate "C"')
+call run('alter table t add c text default %2$s now()')
+call run('alter table t add temp text default length(%s)')
+call run('create table p1 partition of p for values in (%s)')
+call run('create view temp as select %s as v')
+create temporary table scratch (); call run('grant select on scratch, %2$s t to public'); drop table scratch
+alter table t add U&"\0064" text default pg_backend_pid(), add e text default pg_backend_pid() || '\',
+    add a_name_that_is_longer_than_the_sixty_three_bytes_that_postgresql_stores int default pg_backend_pid()
+do $$ begin execute format('comment on table t is $c$%s$c$', (-23)::"char"::bpchar); assert false;
+    exception when character_not_in_repertoire then end $$
+
 -- stable_defaults
 create table t (id int primary key, v int); insert into t values (1, 1); create domain stamp as timestamptz default now();
     create domain token as uuid default gen_random_uuid() not null; create type pair as (a int, b float8)

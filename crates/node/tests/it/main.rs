@@ -44,6 +44,7 @@ mod drift;
 mod drivers;
 mod dumps;
 mod durability;
+mod encodings;
 mod endpoint_class;
 mod expressions;
 mod failover;

@@ -64,6 +64,26 @@ async fn undecodable_transactions_fail_only_their_own_commits_and_all_nodes_stay
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_row_with_invalid_text_stays_on_its_node() {
+    let cluster = cluster().await;
+    let origin = cluster.node(1);
+    origin.sql("create table coded (code bpchar primary key, v unprintable)").await;
+    let insert = r#"insert into coded values ((-23)::"char", '1'), ((-24)::"char", null), ('a', null);
+        insert into ledger values (1)"#;
+    assert_eq!(cluster.write_endpoint().sqlstate(insert).await, "08007");
+    // The server decodes this transaction without an error.
+    let insert = r#"insert into ledger values (2); insert into coded values ((-25)::"char")"#;
+    assert_eq!(cluster.write_endpoint().sqlstate(insert).await, "08007");
+    cluster.all_show(LEDGER, &["1", "2"]).await;
+    assert_eq!(cluster.node(2).rows("select code from coded").await, ["a"]);
+    let quarantined = "select table_name from synapsedb.quarantine";
+    assert_eq!(origin.rows(quarantined).await, ["coded", "coded"]);
+    assert!(cluster.node(2).rows(quarantined).await.is_empty());
+    cluster.wait_ready().await;
+    assert!(!origin.log().contains("panicked"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_other_change_of_the_transaction_is_replicated() {
     let cluster = cluster().await;
     let origin = cluster.node(1);

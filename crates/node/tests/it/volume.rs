@@ -1,5 +1,7 @@
 //! Wide tables and a long history neither stall replication nor exhaust the agents' memory.
 
+use std::time::Duration;
+
 use synapsedb_dev::{Cluster, Node, eventually};
 
 use crate::failover::says;
@@ -145,4 +147,38 @@ async fn a_change_beyond_the_size_limit_is_reported_and_not_lost() {
     limit(8 << 20);
     cluster.start().await;
     cluster.all_show("select length(v) from t order by id", &["5000000", "5"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_spool_limit_retains_what_a_running_member_has_not_applied() {
+    const LIMIT_BYTES: u64 = 256 << 10;
+    let cluster = binary().lay_out(3);
+    for node in cluster.nodes() {
+        node.configure("replication.spool.bytes_max", LIMIT_BYTES.cast_signed());
+        node.configure("replication.spool.segment_bytes", 64 << 10);
+    }
+    cluster.start().await;
+    cluster.node(1).sql("create table t (id serial primary key, v text)").await;
+    let count = "select count(*) from t";
+    cluster.all_show(count, &["0"]).await;
+    let blocker = cluster.node(3).session().await;
+    blocker.rows("begin; lock table t in share mode").await.unwrap();
+    for rows in ["10000", "20000", "30000"] {
+        cluster
+            .node(1)
+            .sql("insert into t (v) select md5(g::text) from generate_series(1, 10000) g")
+            .await;
+        eventually("node 2 has the rows", NOTICED, async || {
+            cluster.node(2).shows(count, &[rows]).await
+        })
+        .await;
+    }
+    // The spools are trimmed whenever a node reports its progress.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    drop(blocker);
+    cluster.node(1).sql("insert into t (v) values ('later')").await;
+    cluster.all_show(count, &["30001"]).await;
+    for node in cluster.nodes() {
+        assert!(!node.log().contains("exceeded its size limit"), "node {}", node.number());
+    }
 }

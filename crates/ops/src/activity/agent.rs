@@ -57,7 +57,7 @@ impl Agent {
             (u64::from(self.cluster.identity.node.get()) * DIRECT_ID_FACTOR).cast_signed();
         let client = self.replication.shared_sql().await?;
         let row = client.query_one(include_str!("sql/backends.sql"), &[&first_id]).await?;
-        Ok(serde_json::from_str(&String::from_utf8_lossy(row.get(0)))?)
+        Ok(serde_json::from_str(&client.lossy_text(row.get(0)))?)
     }
 
     /// Signals a session of this node. Returns whether this node had the session.

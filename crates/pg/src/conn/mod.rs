@@ -8,11 +8,14 @@
 pub(crate) mod session;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWriteExt;
 
 use crate::config::Config;
+use crate::encoding::charset::Charset;
+use crate::encoding::{self, relay};
 use crate::error::{Error, Result};
 use crate::transport::{self, ReadHalf, WriteHalf};
 use crate::wire::backend::{self, Row, ServerError};
@@ -68,8 +71,23 @@ impl Connection {
     ///
     /// Errors include the address, role and database; see [`crate::ErrorKind`] for the cases.
     pub async fn connect(config: &Config, replication: bool) -> Result<Self> {
+        let connection = Self::open(config, replication, None).await?;
+        let server_encoding = connection.parameters.get("server_encoding").map(String::as_str);
+        let Some(charset) = encoding::charset_for(config, server_encoding).await? else {
+            return Ok(connection);
+        };
+        connection.close().await;
+        Self::open(config, replication, Some(&charset)).await
+    }
+
+    /// Opens a session whose text is converted with `charset`, or else by the server.
+    pub(crate) async fn open(
+        config: &Config,
+        replication: bool,
+        charset: Option<&Arc<Charset>>,
+    ) -> Result<Self> {
         transport::log_in(config, |socket| async move {
-            let (read, write) = socket.split()?;
+            let (read, write) = relay::attach(socket, charset.cloned())?.split()?;
             session::start(config, replication, Reader::new(read), Writer::new(write)).await
         })
         .await
@@ -346,11 +364,16 @@ impl Writer {
         self.half.flush().await.map_err(failed)
     }
 
+    /// Closes this direction without sending the buffer, ignoring errors.
+    pub(crate) async fn shut_down(&mut self) {
+        let _ = self.half.shutdown().await;
+    }
+
     /// Sends Terminate and closes this direction, ignoring errors.
     pub async fn close(&mut self) {
         frontend::terminate(&mut self.buffer);
         if self.flush().await.is_ok() {
-            let _ = self.half.shutdown().await;
+            self.shut_down().await;
         }
     }
 }

@@ -4,6 +4,9 @@
 use std::borrow::Cow;
 
 use super::lexer::{Kind, Lexer};
+use super::tokens::Tokens;
+use crate::encoding::charset::substituted_byte;
+use crate::quote;
 
 /// The keywords that restrict the use of a name, with the major version that introduced the restriction.
 const KEYWORDS: [(&str, u32); 13] = [
@@ -60,6 +63,29 @@ pub fn with_escape_strings(sql: &str) -> String {
         copied = quote;
     }
     escaped + &sql[copied..]
+}
+
+/// Replaces the substitutes for stored bytes in string constants with escape sequences for those bytes.
+pub(crate) fn with_byte_escapes(sql: &str) -> String {
+    let tokens = Tokens::of(sql.as_bytes());
+    let escape = |character: char| match substituted_byte(character) {
+        Some(byte) => format!("\\x{byte:02x}"),
+        None => character.to_string(),
+    };
+    let edits = (0..tokens.len()).filter_map(|at| {
+        let piece = str::from_utf8(tokens.span(at, at + 1)).ok()?;
+        piece.chars().find_map(substituted_byte)?;
+        let string = match piece.as_bytes().first()? {
+            b'e' | b'E' => tokens.string(at).map(|_| piece.to_owned())?,
+            b'\'' | b'$' => {
+                let literal = quote::literal(&String::from_utf8_lossy(&tokens.string(at)?));
+                if literal.starts_with('\'') { format!(" E{literal}") } else { literal }
+            }
+            _ => return None,
+        };
+        Some((at..at + 1, string.chars().map(escape).collect()))
+    });
+    tokens.edited(edits)
 }
 
 /// The ways in which earlier versions would read SQL of unknown origin that the parser rejects.

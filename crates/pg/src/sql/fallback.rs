@@ -2,7 +2,11 @@
 
 use pg_query::protobuf::Token;
 
+use super::lexer::{Kind, Lexer};
 use super::{tag, traits};
+
+/// The length in bytes above which [`condensed`] omits the contents of a string.
+const STRING_BYTES_MAX: usize = 100;
 
 /// A word, quoted name or symbol of a statement.
 struct Word<'a> {
@@ -88,6 +92,19 @@ const VERBS: [(&str, &str); 17] = [
     ("SET", "SET"), ("VALUES", "SELECT"), ("SELECT", "SELECT"),
 ];
 
+/// A statement without its comments and the contents of its long strings, which do not affect its kind.
+pub(super) fn condensed(sql: &str) -> String {
+    let (mut text, mut end) = (String::new(), 0);
+    for token in Lexer::new(sql.as_bytes()) {
+        let is_long = matches!(token.kind, Kind::String | Kind::EscapedString)
+            && token.end - token.start > STRING_BYTES_MAX;
+        text.push_str(if token.start > end || is_long { " " } else { "" });
+        text.push_str(if is_long { "''" } else { sql.get(token.start..token.end).unwrap_or("?") });
+        end = token.end;
+    }
+    text
+}
+
 /// The tag of one statement, and whether it creates a temporary object.
 pub(super) fn tag_and_temporary(sql: &str) -> pg_query::Result<(&'static str, bool)> {
     let words = words(sql)?;
@@ -129,10 +146,13 @@ fn object_tag(rest: &[&Word<'_>], column: usize) -> (&'static str, bool) {
     (tag, is_temporary(rest))
 }
 
-/// Whether TEMP precedes the object's name, or the name contains `pg_temp`.
+/// Whether TEMP is among the modifiers at the start, or the object's name is in `pg_temp`. Elsewhere, `temp` is a name.
 fn is_temporary(words: &[&Word<'_>]) -> bool {
-    let mut head = words.iter().take_while(|word| word.text != "(" && !word.is("AS")).take(12);
-    head.any(|word| word.is("TEMP") || word.is("TEMPORARY") || word.is("pg_temp"))
+    let mut modifiers =
+        words.iter().take_while(|word| MODIFIERS.iter().any(|known| word.is(known)));
+    let head = words.windows(2).take_while(|pair| pair[0].text != "(" && !pair[0].is("AS"));
+    modifiers.any(|word| word.is("TEMP") || word.is("TEMPORARY"))
+        || head.take(12).any(|pair| pair[0].is("pg_temp") && pair[1].text == ".")
 }
 
 /// Whether a keyword occurs anywhere in the text, even in a comment.

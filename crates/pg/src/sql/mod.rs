@@ -14,6 +14,7 @@ mod dialect;
 pub mod effects;
 mod event_trigger;
 mod fallback;
+mod grants;
 pub mod impact;
 mod keyword;
 mod lexer;
@@ -43,9 +44,11 @@ pub use clock_literals::{has_clock_literal, with_clock_values};
 pub use computed_values::{with_bound, with_defaults, with_session_user};
 pub use conditional::{detaching_in_any_state, ignoring_missing_relation};
 pub use created_object::{CreatedObject, without_if_not_exists};
+pub(crate) use dialect::with_byte_escapes;
 pub use dialect::{quoting_later_keywords, with_escape_strings};
 pub use event_trigger::{StatementPosition, fired};
 pub use fallback::mentions;
+pub use grants::without_granted;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterTableStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, ParseResult, SelectStmt,
@@ -120,7 +123,7 @@ pub fn without_data(sql: &str) -> Result<String, SqlError> {
 /// Removes `CONCURRENTLY` from `CREATE INDEX`, `DROP INDEX`, `REINDEX` and `ALTER TABLE … DETACH PARTITION`, so that
 /// they can run in a transaction. Anything else, including invalid SQL, is returned unchanged.
 pub fn without_concurrently(sql: &str) -> String {
-    match guarded(sql, without_concurrently_here) {
+    match within(usize::MAX, sql, without_concurrently_here) {
         Ok(Some(rewritten)) => rewritten,
         Ok(None) | Err(_) => sql.to_owned(),
     }
@@ -223,7 +226,7 @@ fn statement_of(text: String, node: Option<&NodeEnum>) -> Statement {
 /// One statement of a query string that has no parse tree. Each statement may or may not have a tree of its own.
 fn split_deep(text: &str) -> Result<Statement, SqlError> {
     let text = text.trim();
-    match parse(text).ok().flatten() {
+    match parse(&fallback::condensed(text)).ok().flatten() {
         Some(parsed) => Ok(statement_of(text.to_owned(), first_node(parsed).as_ref())),
         None => {
             let (tag, temporary) = fallback::tag_and_temporary(text).map_err(syntax)?;
@@ -340,27 +343,6 @@ pub fn dropping_what_exists(sql: &str) -> String {
             deparse(&parsed).unwrap_or_else(|_| sql.to_owned())
         }
         _ => sql.to_owned(),
-    }
-}
-
-/// Removes session-local objects, given by their unqualified names, from a GRANT or REVOKE. Returns `None` if no object
-/// remains.
-///
-/// # Errors
-/// The statement cannot be parsed.
-pub fn without_granted(sql: &str, names: &[String]) -> Result<Option<String>, SqlError> {
-    let Some(mut parsed) = parse(sql)? else { return Ok(Some(sql.to_owned())) };
-    let node = first_node_mut(&mut parsed);
-    let Some(NodeEnum::GrantStmt(grant)) = node else { return Ok(Some(sql.to_owned())) };
-    let before = grant.objects.len();
-    grant.objects.retain(|object| {
-        !matches!(&object.node, Some(NodeEnum::RangeVar(relation))
-            if relation.schemaname.is_empty() && names.contains(&relation.relname))
-    });
-    match grant.objects.len() {
-        0 if before > 0 => Ok(None),
-        left if left == before => Ok(Some(sql.to_owned())),
-        _ => deparse(&parsed).map(Some),
     }
 }
 

@@ -200,6 +200,14 @@ fn deeply_nested_statements_fall_back_to_lexical_analysis() {
         (format!("CREATE OR REPLACE VIEW v AS SELECT {deep} FROM t"), "CREATE VIEW", false),
         (format!("CREATE TEMP TABLE x AS SELECT {deep}"), "CREATE TABLE AS", true),
         (format!("CREATE TABLE x (a text, b text DEFAULT ({deep}))"), "CREATE TABLE", false),
+        (format!("CREATE VIEW temp AS SELECT {deep}"), "CREATE VIEW", false),
+        (format!("ALTER TABLE t ADD temp text DEFAULT {deep}"), "ALTER TABLE", false),
+        (format!("CREATE VIEW pg_temp.v AS SELECT {deep}"), "CREATE VIEW", true),
+        (
+            format!("SECURITY LABEL ON TABLE t IS '{}'", "x".repeat(2 << 20)),
+            "SECURITY LABEL",
+            false,
+        ),
         (format!("CREATE UNIQUE INDEX ON t (({deep}))"), "CREATE INDEX", false),
         (format!("ALTER TABLE t ADD CHECK ({deep})"), "ALTER TABLE", false),
         (format!("CREATE MATERIALIZED VIEW m AS SELECT {deep}"), "CREATE MATERIALIZED VIEW", false),
@@ -218,6 +226,9 @@ fn deeply_nested_statements_fall_back_to_lexical_analysis() {
     let index = format!("INDEX CONCURRENTLY i ON t (({deep}))");
     let plain = index.replace("CONCURRENTLY", "");
     assert_eq!(without_concurrently(&format!("CREATE {index}")), format!("CREATE {plain}"));
+    let long = format!(" i ON t (a) WHERE a <> '{}'", "x".repeat(2 << 20));
+    let plain = without_concurrently(&format!("CREATE INDEX CONCURRENTLY{long}"));
+    assert!(plain == format!("CREATE INDEX {long}"));
 }
 
 /// Input that exceeds PostgreSQL's stack limit must not crash this process.

@@ -1,8 +1,15 @@
 //! Random access to the tokens of one statement, for the rare statements that a proxy must examine closely.
 
 use std::borrow::Cow;
+use std::ops::Range;
+
+use pg_query::NodeEnum;
 
 use super::lexer::{Kind, Lexer, Token, identifier, is_any};
+use super::{first_node, parse};
+
+/// The length in bytes above which PostgreSQL truncates a name.
+const NAME_BYTES_MAX: usize = 63;
 
 /// The tokens of a text. A position past the end matches nothing.
 pub(super) struct Tokens<'a> {
@@ -26,6 +33,56 @@ impl<'a> Tokens<'a> {
             Some([only]) => &self.text[only.start..only.end],
             Some([]) | None => b"",
         }
+    }
+
+    /// The text with each range of tokens replaced. The ranges are in order; an empty one follows the previous token.
+    pub(super) fn edited(&self, edits: impl IntoIterator<Item = (Range<usize>, String)>) -> String {
+        let (mut text, mut copied) = (Vec::new(), 0);
+        for (range, replacement) in edits {
+            let end = self.tokens[..range.end].last().map_or(0, |last| last.end);
+            let start = self.tokens[range].first().map_or(end, |first| first.start);
+            text.extend([&self.text[copied..start], replacement.as_bytes()].concat());
+            copied = end;
+        }
+        text.extend(&self.text[copied..]);
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
+    pub(super) fn kind(&self, at: usize) -> Option<Kind> {
+        Some(self.tokens.get(at)?.kind)
+    }
+
+    /// The position after the identifier that starts at `at`.
+    pub(super) fn after_name(&self, at: usize) -> usize {
+        let has_escape = self.kind(at) == Some(Kind::Escaped) && self.is(at + 1, &["uescape"]);
+        at + if has_escape { 3 } else { 1 }
+    }
+
+    /// The position after the possibly qualified name that starts at `at`.
+    pub(super) fn after_qualified(&self, at: usize) -> usize {
+        let mut end = self.after_name(at);
+        while self.is(end, &["."]) {
+            end = self.after_name(end + 1);
+        }
+        end
+    }
+
+    /// Whether the identifier at `at` denotes this name of a catalog, after escapes are resolved and it is truncated.
+    pub(super) fn denotes(&self, at: usize, stored: &str) -> bool {
+        let resolved = || {
+            let name = str::from_utf8(self.span(at, self.after_name(at))).ok()?;
+            match first_node(parse(&format!("CREATE SCHEMA {name}")).ok()??)? {
+                NodeEnum::CreateSchemaStmt(create) => Some(create.schemaname),
+                _ => None,
+            }
+        };
+        let name = if self.kind(at) == Some(Kind::Escaped) { resolved() } else { self.name(at) };
+        // The server truncates at a character boundary of its own encoding.
+        let may_be_truncated = stored.len() + char::MAX.len_utf8() > NAME_BYTES_MAX;
+        name.is_some_and(|name| {
+            name == stored
+                || may_be_truncated && name.len() > NAME_BYTES_MAX && name.starts_with(stored)
+        })
     }
 
     /// Whether the token is one of these keywords or symbols.

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod encoding;
 mod replication;
 mod scram;
 mod session;

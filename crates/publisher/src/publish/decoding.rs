@@ -6,6 +6,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use synapsedb_core::change::Relation;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::replication::StreamOptions;
 use synapsedb_pg::text_conversion::{self, TextConverter};
 use synapsedb_pg::{Error, ErrorKind};
@@ -81,6 +82,25 @@ pub(super) struct StreamFailure {
     pub(super) position: Lsn,
     /// Whether the stream had already found the spool's last transaction in the WAL.
     pub(super) is_spool_verified: bool,
+}
+
+/// A row that every peer would reject, and that the fallback therefore keeps on this node.
+#[derive(Debug, thiserror::Error)]
+#[error("a row contains text that is invalid in the database encoding")]
+pub(super) struct InvalidText;
+
+/// Checks the text of a row, which the server has sent without validating it. `relation` describes the row's table.
+pub(super) fn check_text(relation: &[u8], row: &[u8]) -> Result<(), InvalidText> {
+    // name, text, bpchar and varchar
+    const STRING_TYPES: [u32; 4] = [19, 25, 1042, 1043];
+    // PostgreSQL 15 prints a `"char"`, or a domain over it, as a single byte of any value.
+    let may_be_char = |column: usize, value: &[u8]| match pgoutput::decode(relation) {
+        Ok(Message::Relation(relation)) if value.len() == 1 => {
+            relation.columns.get(column).is_some_and(|it| !STRING_TYPES.contains(&it.type_oid))
+        }
+        _ => false,
+    };
+    if pgoutput::has_invalid_text(row, may_be_char) { Err(InvalidText) } else { Ok(()) }
 }
 
 /// Whether an error can recur whenever the same WAL is decoded, unlike a shutdown, a cancellation, a lock or a lack of

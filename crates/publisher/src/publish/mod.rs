@@ -181,9 +181,9 @@ async fn read(
     }
     publisher.endpoint.ranges.sync().await?;
     let Err(error) = publisher.follow(stop).await else { return Ok(()) };
-    if publisher.streamed.is_replaying()
-        || !decoding::sqlstate(&error).is_some_and(decoding::is_data_error)
-    {
+    let has_server_failed = !publisher.streamed.is_replaying()
+        && decoding::sqlstate(&error).is_some_and(decoding::is_data_error);
+    if !has_server_failed && !error.is::<decoding::InvalidText>() {
         return Err(error);
     }
     Err(error.context(publisher.end_failed_stream().await?))

@@ -11,7 +11,7 @@ use synapsedb_replica::recent::rechecks::{Recheck, RecheckTarget};
 use synapsedb_replica::recent::{self, WriteSource, policies};
 
 use super::relations::RelationKind;
-use super::{OpenTransaction, Publisher};
+use super::{OpenTransaction, Publisher, decoding};
 
 impl Publisher<'_> {
     pub(super) fn relation(&mut self, body: &Bytes) -> Result<()> {
@@ -45,6 +45,9 @@ impl Publisher<'_> {
         }
         match self.spool_relation(id)? {
             RelationKind::Replicated => {
+                if let Some(relation) = self.relations.get(id).filter(|it| !it.is_agents) {
+                    decoding::check_text(&relation.raw, body)?;
+                }
                 self.note(id, body)?;
                 if let Some(settings) = self.settings.take_due() {
                     self.spool(&settings)?;

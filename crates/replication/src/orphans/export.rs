@@ -43,6 +43,7 @@ pub(super) async fn next_part(client: &Client, reader: &mut ChangeReader) -> Res
             }
             _ => continue,
         };
+        let statement = client.portable_sql(statement);
         changes += 1;
         let staged = large.stage(client).await?;
         if !staged.is_empty() {

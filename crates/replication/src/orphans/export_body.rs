@@ -5,16 +5,17 @@ use std::convert::Infallible;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
+use synapsedb_pg::client::RawText;
 use synapsedb_transactions::replay::staging::CHUNK_BYTES;
 use tokio_postgres::Row;
 
-/// The JSON object `{"statements": …}` for a row whose only column is UTF-8 text as `bytea`, or NULL.
+/// The JSON object `{"statements": …}` for a row whose only column is text, or NULL.
 pub(super) fn response(row: Row) -> Response {
-    let is_null = row.get::<_, Option<&[u8]>>(0).is_none();
+    let is_null = row.get::<_, Option<RawText<'_>>>(0).is_none();
     let (start, end) = if is_null { ("null", "}") } else { ("\"", "\"}") };
     let mut offset = 0;
     let chunks = std::iter::from_fn(move || {
-        let (length, escaped) = next_chunk(&row.get::<_, Option<&[u8]>>(0)?[offset..])?;
+        let (length, escaped) = next_chunk(&row.get::<_, Option<RawText<'_>>>(0)?.0[offset..])?;
         offset += length;
         Some(escaped)
     });

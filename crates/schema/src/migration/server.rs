@@ -78,7 +78,7 @@ impl Server {
             keys: KeyCache::without_password(submission.keys().ok_or_else(malformed)?),
             // Ends a running statement when the agent is killed.
             options: vec![("client_connection_check_interval".to_owned(), "1s".to_owned())],
-            ..self.agent.named(application_name)
+            ..self.agent.named(application_name).with_server_conversion()
         };
         Connection::connect(&login, false).await
     }

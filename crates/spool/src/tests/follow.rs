@@ -51,13 +51,14 @@ fn size_limit_deletes_and_reports_the_oldest_segments() {
     let config = Config { bytes_max: 3_000, ..small() };
     let (mut writer, spool) = open(dir.path(), id(), config).unwrap();
     append(&mut writer, 1, 2).unwrap();
-    assert_eq!(spool.enforce_limit().unwrap(), None);
+    assert_eq!(spool.enforce_limit(Lsn(u64::MAX)).unwrap(), None);
     for lsn in 2..=60 {
         append(&mut writer, lsn, 2).unwrap();
     }
-    let gone = spool.enforce_limit().unwrap().unwrap();
+    assert!(spool.enforce_limit(Lsn(10)).unwrap() <= Some(Lsn(10)) && spool.bytes() > 3_000);
+    let gone = spool.enforce_limit(Lsn(u64::MAX)).unwrap().unwrap();
     assert!(spool.bytes() <= 3_000 && gone == spool.first_available());
-    assert_eq!(spool.enforce_limit().unwrap(), None);
+    assert_eq!(spool.enforce_limit(Lsn(u64::MAX)).unwrap(), None);
     assert_eq!(lsns(&read_after(&spool, gone.0).unwrap()), (gone.0 + 1..=60).collect::<Vec<_>>());
 }
 

@@ -125,7 +125,7 @@ impl TableRepair<'_> {
                 is = transaction
                     .query_one(&self.statements.insert(&wanted.values), &[])
                     .await?
-                    .get(0);
+                    .try_get(0)?;
             }
             self.log(&transaction, row, was, is).await?;
         }
@@ -148,11 +148,9 @@ impl TableRepair<'_> {
             seen.content = surplus.to_string();
         }
         let taken = transaction.query(&self.statements.delete(&row.key, &seen), &[]).await?;
-        Ok(taken.first().map(|first| DeletedRow {
-            row: first.get(0),
-            commit_time: first.get(1),
-            copies: taken.len(),
-        }))
+        let Some(first) = taken.first() else { return Ok(None) };
+        let (row, commit_time) = (first.try_get(0)?, first.try_get(1)?);
+        Ok(Some(DeletedRow { row, commit_time, copies: taken.len() }))
     }
 
     async fn log(
