@@ -15,6 +15,8 @@ use crate::runtime::tasks::{BoxedTask, Shutdown, Tasks};
 
 /// The name of the `/ready` warnings of a node that has not caught up with a running member.
 pub const LAG_WARNING: &str = "replication_lag";
+/// The name of the `/ready` warnings about rows that unique conflicts have deleted. They do not degrade the cluster.
+pub const KEPT_ROWS_WARNING: &str = "kept_rows";
 
 /// A component that is ready to run. Nothing of it runs before it is added to [`Components`].
 pub struct Component<H> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use prometheus_client::registry::Registry;
-use synapsedb_cluster::component::{Component, LAG_WARNING, Port};
+use synapsedb_cluster::component::{Component, KEPT_ROWS_WARNING, LAG_WARNING, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::postgres;
 use synapsedb_publisher::durability::Durability;
@@ -65,7 +65,7 @@ pub(crate) fn create(
     document.merge(orphans::api::document());
     let (handle, task) = (Handle::new(parts.clone()), Task::new(parts));
     let (told, needed, warned) = (handle.clone(), handle.clone(), handle.clone());
-    let lagging = handle.clone();
+    let (lagging, keeping) = (handle.clone(), handle.clone());
     Ok(Component::new(handle.clone())
         .with_task("replication", |stop| task.run(stop))
         .with_metrics(registry)
@@ -73,6 +73,7 @@ pub(crate) fn create(
         .with_status("replication", move || told.status())
         .with_readiness_check("replication", move || needed.not_ready())
         .with_warnings("replication", move || warned.warnings())
+        .with_warnings(KEPT_ROWS_WARNING, move || Vec::from_iter(keeping.kept_rows_warning()))
         .with_warnings(LAG_WARNING, move || lagging.lag_warnings()))
 }
 

@@ -28,7 +28,7 @@ use synapsedb_verification::{foreign_keys, gaps, quarantine, recheck, verify};
 use tokio::task::JoinSet;
 
 use super::lifecycle::removal;
-use super::monitoring::{Handle, Subsystems, lag, position, probe, write_detector};
+use super::monitoring::{Handle, Subsystems, conflicts, lag, position, probe, write_detector};
 use super::orphans::{api::count_unresolved, resolve, revert, snapshot};
 use super::trimming::trim;
 
@@ -470,6 +470,7 @@ async fn progress(recent: &RecentWrites) -> Result<()> {
             look_at_local(recent, &client).await?;
             recent.marking.check(&client).await?;
             count_unresolved(&recent.node, &client).await?;
+            conflicts::kept::count(&recent.node, &client).await?;
         }
         conflict_writes.repeat_if(trimmed.elapsed() >= IDLE_CONFLICTS_TRIMMED_EVERY);
         if trimmed.elapsed() >= CONFLICTS_TRIMMED_EVERY && conflict_writes.take_due() {

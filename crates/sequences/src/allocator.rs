@@ -7,17 +7,41 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::sequence::{Allocation, Cluster, Reservation};
+use synapsedb_core::sequence::{Allocation, Cluster, Plan, Reservation, values_max};
 use synapsedb_core::state::MemberStatus;
 use synapsedb_replica::this_node::ThisNode;
 
-use super::overruns::{self, Overruns};
-use super::server::{Mark, MarkKey, Name, Scan, Sequence, Server};
+use super::overruns::Overruns;
+use super::server::{self, Mark, MarkKey, Name, Scan, Sequence, Server};
 
 /// A sequence that advances by this many values between two full checks is busy.
 const BUSY_VALUES: u64 = 2048;
 /// How many sequences are checked at the short interval.
 const BUSY_MAX: usize = 32;
+/// How many plans one transaction executes. Each is a subtransaction, and a backend caches the IDs of 64.
+const BATCH_MAX: usize = 50;
+/// The primary records a complete check after this much WAL. A failover skips a third as many values.
+const RECORDED_AFTER_BYTES: u64 = 256 << 10;
+
+/// How much of its work a check completes.
+#[derive(Clone, Copy)]
+pub(super) enum Extent {
+    All,
+    /// Stops when this epoch ends, because the next primary's writes wait for the allocator.
+    WithinEpoch(Epoch),
+    /// After this time, steps that neither move nor claim are left to the next check.
+    Until(Instant),
+}
+
+/// The steps of a check.
+#[derive(Default)]
+pub(super) struct Steps {
+    /// The sequences that needed a step.
+    pub(super) changed: Vec<u32>,
+    /// Whether a necessary step has failed or was interrupted.
+    is_incomplete: bool,
+    has_announced: bool,
+}
 
 /// The members and their reservations at one point in time.
 pub(super) struct ClusterView {
@@ -47,6 +71,8 @@ pub(super) struct Outcome {
     /// The sequences that advance quickly.
     pub(super) busy: Vec<u32>,
     pub(super) has_work: bool,
+    /// The server's WAL position before the check.
+    pub(super) wal: Lsn,
 }
 
 /// The state that lasts from one check to the next.
@@ -58,6 +84,10 @@ pub(super) struct Allocator {
     pub(super) primary_in: Option<Epoch>,
     /// The sequences that this new primary has not yet moved above the values of the other nodes.
     pub(super) unmoved: BTreeSet<u32>,
+    /// The WAL that the failed predecessor of this primary has replicated after its last complete check.
+    pub(super) unchecked_bytes: Option<u64>,
+    /// The epoch and the WAL position of the last check that this node has recorded.
+    recorded: Option<(Epoch, Lsn)>,
     /// Reservations that were received directly, each with the replicated row that it overrides.
     pub(super) received: BTreeMap<MarkKey, (Mark, Option<Mark>)>,
     /// The value of each sequence at the last full check, and a WAL position before it.
@@ -66,8 +96,19 @@ pub(super) struct Allocator {
 
 impl Allocator {
     pub(super) fn new(node: Arc<ThisNode>, overruns: Arc<Overruns>) -> Self {
-        let (unmoved, received, positions) = Default::default();
-        Self { node, overruns, server: None, primary_in: None, unmoved, received, positions }
+        let (server, primary_in, unmoved, unchecked_bytes, recorded, received, positions) =
+            Default::default();
+        Self {
+            node,
+            overruns,
+            server,
+            primary_in,
+            unmoved,
+            unchecked_bytes,
+            recorded,
+            received,
+            positions,
+        }
     }
 
     pub(super) async fn server(&mut self) -> Result<Arc<Server>> {
@@ -109,11 +150,22 @@ impl Allocator {
 
     /// Checks all sequences.
     pub(super) async fn check_all(&mut self, primary: Option<NodeId>) -> Result<Outcome> {
-        let (server, started) = (self.server().await?, Instant::now());
+        let (server, epoch) = (self.server().await?, self.node.raft.state().epoch);
         let wal = server.wal_position().await?;
+        let is_recent = |(recorded_in, at): (Epoch, Lsn)| {
+            recorded_in == epoch && at <= wal && wal.bytes_since(at) < RECORDED_AFTER_BYTES
+        };
+        let is_due = primary == Some(self.node.identity.node)
+            && self.primary_in == Some(epoch)
+            && !self.recorded.is_some_and(is_recent);
+        let is_visible = is_due && !server.has_uncommitted_sequences().await?;
+        let started = Instant::now();
         let Scan { sequences, locked } = server.scan(None).await?;
         let scan_time = started.elapsed();
-        let changed = self.check(&sequences, primary, None).await?;
+        let steps = self.check(&sequences, primary, Extent::WithinEpoch(epoch)).await?;
+        if is_visible && locked.is_empty() && !steps.is_incomplete {
+            self.record_check(epoch, wal).await?;
+        }
         self.check_undivided(&sequences, primary).await?;
         let is_busy = |sequence: &&Sequence| {
             let earlier = self.positions.get(&sequence.oid);
@@ -125,7 +177,21 @@ impl Allocator {
         self.positions =
             sequences.iter().map(|sequence| (sequence.oid, (sequence.value, wal))).collect();
         self.overruns.retain(|oid| self.positions.contains_key(&oid) || locked.contains(&oid));
-        Ok(Outcome { scan_time, busy, has_work: !changed.is_empty() || !locked.is_empty() })
+        let has_work = !steps.changed.is_empty() || steps.is_incomplete || !locked.is_empty();
+        Ok(Outcome { scan_time, busy, has_work, wal })
+    }
+
+    /// Tells the next primary that all sequences were within their runs after this position.
+    pub(super) async fn record_check(&mut self, epoch: Epoch, wal: Lsn) -> Result<()> {
+        if self.server().await?.record_check(epoch, wal).await? {
+            self.recorded = Some((epoch, wal));
+        }
+        Ok(())
+    }
+
+    /// The last value that the failed primary can have used, if the sequence can afford to continue above it.
+    pub(super) fn last_possible(&self, sequence: &Sequence, of: &Allocation<'_>) -> Option<i64> {
+        of.last_possible(values_max(sequence.cache, self.unchecked_bytes?))
     }
 
     /// Takes one step for the `selected` sequences, or for all. Returns those that must be checked again.
@@ -140,7 +206,7 @@ impl Allocator {
         if selected.is_some_and(|oids| scan.sequences.len() + scan.locked.len() < oids.len()) {
             scan = server.scan(None).await?;
         }
-        let changed = self.check(&scan.sequences, primary, None).await?;
+        let changed = self.check(&scan.sequences, primary, Extent::All).await?.changed;
         let is_recorded = self.check_undivided(&scan.sequences, primary).await?;
         ensure!(is_recorded, "could not record the position of a sequence");
         // Other transactions can lock unrelated sequences for a long time.
@@ -167,52 +233,84 @@ impl Allocator {
         }
     }
 
-    /// Takes one step for each sequence, and returns those that needed one. After the `deadline`, steps that neither
-    /// move nor claim are left to the next check.
+    /// Takes one step for each sequence.
     pub(super) async fn check(
         &mut self,
         sequences: &[Sequence],
         primary: Option<NodeId>,
-        deadline: Option<Instant>,
-    ) -> Result<Vec<u32>> {
+        extent: Extent,
+    ) -> Result<Steps> {
         // A restore sets each sequence separately, and must not read all reservations each time.
         let only = if let [sequence] = sequences { Some(&sequence.name) } else { None };
         let (server, view) = (self.server().await?, self.view_of(primary, only).await?);
         if primary != Some(self.node.identity.node) {
             self.unmoved.clear();
         }
-        let (mut changed, mut has_announced) = (Vec::new(), false);
+        let mut steps = Steps::default();
+        for batch in sequences.chunks(BATCH_MAX) {
+            if matches!(extent, Extent::WithinEpoch(epoch) if epoch != self.node.raft.state().epoch)
+            {
+                steps.is_incomplete = true;
+                break;
+            }
+            let is_late = matches!(extent, Extent::Until(deadline) if Instant::now() >= deadline);
+            self.check_batch(&server, &view, batch, is_late, &mut steps).await?;
+        }
+        if steps.has_announced {
+            server.flush().await?;
+        }
+        Ok(steps)
+    }
+
+    async fn check_batch(
+        &mut self,
+        server: &Server,
+        view: &ClusterView,
+        sequences: &[Sequence],
+        is_late: bool,
+        steps: &mut Steps,
+    ) -> Result<()> {
+        let is_claim = |plan: &Plan| plan.reservations.iter().any(|own| own.claimed);
+        let (mut planned, mut due) = (Vec::new(), Vec::new());
         for sequence in sequences {
             let Some(allocation) = view.allocation(sequence) else { continue };
             self.overruns.review(sequence, &allocation);
-            let plan = allocation.plan(self.unmoved.contains(&sequence.oid));
-            let is_claim = plan.reservations.iter().any(|own| own.claimed);
-            let is_due = plan.set.is_some()
-                || is_claim
-                || deadline.is_none_or(|deadline| Instant::now() < deadline);
-            if is_due && sequence.is_changed_by(&plan) {
-                changed.push(sequence.oid);
-                if !server.execute(sequence, &allocation, &plan).await? {
+            let plan = self.plan(sequence, &allocation);
+            let is_due = (!is_late || plan.set.is_some() || is_claim(&plan))
+                && sequence.is_changed_by(&plan);
+            due.extend(is_due.then(|| server::encode(sequence, &allocation, &plan)));
+            planned.push((sequence, allocation, plan, is_due));
+        }
+        let executed = server.execute_all(&due).await?;
+        for (sequence, allocation, plan, is_due) in planned {
+            if is_due {
+                steps.changed.push(sequence.oid);
+                if !executed.contains(&sequence.oid) {
+                    steps.is_incomplete = true;
                     continue;
                 }
-                has_announced |= !plan.reservations.is_empty();
+                steps.has_announced |= !plan.reservations.is_empty();
             }
-            if !is_claim {
+            if !is_claim(&plan) {
                 self.unmoved.remove(&sequence.oid);
             }
-            if let Some(end) = plan.passed {
-                let (wal, earlier) =
-                    (server.wal_position().await?, self.positions.get(&sequence.oid));
-                if earlier.is_none_or(|(_, before)| {
-                    overruns::may_be_drawn(sequence, end, wal.bytes_since(*before))
-                }) {
-                    self.overruns.record(&self.node, sequence, &allocation, end);
-                }
+            let Some(end) = plan.passed else { continue };
+            let wal = server.wal_position().await?;
+            // With less WAL, only setval() can have advanced the sequence.
+            if self.positions.get(&sequence.oid).is_none_or(|(_, before)| {
+                sequence.steps_from(end) <= values_max(sequence.cache, wal.bytes_since(*before))
+            }) {
+                self.overruns.record(&self.node, sequence, &allocation, end);
             }
         }
-        if has_announced {
-            server.flush().await?;
+        Ok(())
+    }
+
+    fn plan(&self, sequence: &Sequence, allocation: &Allocation<'_>) -> Plan {
+        let is_unmoved = self.unmoved.contains(&sequence.oid);
+        match self.last_possible(sequence, allocation).filter(|_| is_unmoved) {
+            Some(last) => allocation.plan_after_failure(last),
+            None => allocation.plan(is_unmoved),
         }
-        Ok(changed)
     }
 }

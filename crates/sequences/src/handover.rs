@@ -1,7 +1,8 @@
 //! Prepares the sequences of a new primary before it accepts writes.
 //!
 //! Every reachable member checks its sequences and returns its reservations, so that no `setval()` goes unnoticed. The
-//! former primary also hands over its short sequences, and the positions of those that are not divided.
+//! former primary also hands over its short sequences, and the positions of those that are not divided. If it
+//! does not respond, the new primary skips all values that it can have generated since its last recorded check.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,8 +15,8 @@ use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::sequence::Run;
 use synapsedb_replica::this_node::ThisNode;
 
-use super::allocator::{Allocator, ClusterView};
-use super::server::{Mark, MarkKey, Name, Scan, Sequence, Server};
+use super::allocator::{Allocator, ClusterView, Extent};
+use super::server::{CheckRecord, Mark, MarkKey, Name, Scan, Sequence, Server};
 use super::used_values;
 
 pub(super) const SERVICE: &str = "sequences.handover";
@@ -47,7 +48,7 @@ pub(super) struct Response {
 pub(super) async fn respond(allocator: &mut Allocator, epoch: Epoch) -> Result<Response> {
     let (server, mut response) = (allocator.server().await?, Response::default());
     let sequences = server.scan(None).await?.sequences;
-    allocator.check(&sequences, None, None).await?;
+    allocator.check(&sequences, None, Extent::All).await?;
     // An additional database may have been suspended since this node was the primary.
     let state = allocator.node.raft.state();
     let recorded = state
@@ -111,7 +112,16 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
     let (Scan { sequences, locked }, replicated) = (scan?, server.marks(None).await?);
     let mut transfers = BTreeMap::new();
     allocator.received.clear();
-    let failed = responses.iter().position(Option::is_none).map(|index| members[index]);
+    let silent = members.iter().zip(&responses).filter(|(_, response)| response.is_none());
+    let silent: Vec<_> = silent.map(|(member, _)| *member).collect();
+    let records = replicated.iter().filter_map(CheckRecord::of);
+    let last = records.filter(|record| record.epoch <= epoch).max_by_key(|record| record.epoch);
+    let has_failed =
+        |it: NodeId| it != node.identity.node && (silent.contains(&it) || !members.contains(&it));
+    allocator.unchecked_bytes = last
+        .filter(|last| has_failed(last.node))
+        .and_then(|last| node.applied.visible().get(last.node).0.checked_sub(last.wal.0));
+    let failed = silent.first().copied();
     for response in responses.into_iter().flatten() {
         transfers.extend(response.transfers);
         for (key, mark) in response.marks {
@@ -138,15 +148,14 @@ pub(super) async fn take_over(allocator: &mut Allocator, epoch: Epoch) -> Result
         used_values::reserve(allocator, &view, &remaining, failed, &replicated).await?;
     }
     allocator.unmoved = remaining.iter().map(|sequence| sequence.oid).chain(locked).collect();
-    let deadline = Some(Instant::now() + ANNOUNCEMENT_TIME);
-    let mut unfinished = allocator.check(&remaining, primary, deadline).await?;
+    let (wal, extent) =
+        (server.wal_position().await?, Extent::Until(Instant::now() + ANNOUNCEMENT_TIME));
+    let mut unfinished = allocator.check(&remaining, primary, extent).await?.changed;
     unfinished.retain(|oid| allocator.unmoved.contains(oid));
     if !unfinished.is_empty() {
-        allocator
-            .check(&server.scan(Some(&unfinished)).await?.sequences, primary, deadline)
-            .await?;
+        allocator.check(&server.scan(Some(&unfinished)).await?.sequences, primary, extent).await?;
     }
-    Ok(())
+    allocator.record_check(epoch, wal).await
 }
 
 /// Returns whether the sequence now continues where the former primary stopped.

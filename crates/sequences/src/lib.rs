@@ -17,16 +17,20 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use synapsedb_cluster::runtime::tick;
 use synapsedb_core::ids::{Epoch, NodeId};
+use synapsedb_core::lsn::Lsn;
 use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::this_node::timing::pause_after;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::allocator::Allocator;
+use self::allocator::{Allocator, Extent};
 use self::overruns::Overruns;
 
 /// The interval between checks of the sequences that advance quickly.
 const BUSY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The primary checks an idle database after this much WAL of any database, because a failover skips values for it.
+const CHECKED_AFTER_BYTES: u64 = 16 << 20;
 
 /// How long an announcement retries a sequence that is locked or keeps changing.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,12 +95,19 @@ impl Sequences {
     pub async fn run(&self) -> Result<()> {
         let (mut writes, mut states) =
             (self.recent.node.writes.watch(), self.recent.node.raft.watch());
+        let mut due_at = None;
         loop {
-            tokio::select! { () = writes.due() => {} Ok(()) = states.changed() => {} }
+            tokio::select! {
+                () = writes.due() => {}
+                Ok(()) = states.changed() => {}
+                _ = self.recent.wait_decoded(due_at.unwrap_or_default(), Duration::MAX), if due_at.is_some() => {}
+            }
             let mut allocator = self.allocator.lock().await;
             let primary = self.primary(&mut allocator);
             let outcome = allocator.check_all(primary).await?;
             drop(allocator);
+            let is_primary = primary == Some(self.recent.node.identity.node);
+            due_at = is_primary.then_some(Lsn(outcome.wal.0 + CHECKED_AFTER_BYTES));
             writes.repeat_if(outcome.has_work || primary.is_none());
             let next = tick::after(Instant::now(), pause_after(outcome.scan_time));
             while !outcome.busy.is_empty() && Instant::now() < next {
@@ -143,7 +154,7 @@ impl Sequences {
         let mut allocator = self.allocator.lock().await;
         let primary = self.primary(&mut allocator);
         let scan = allocator.server().await?.scan(Some(busy)).await?;
-        allocator.check(&scan.sequences, primary, None).await.map(drop)
+        allocator.check(&scan.sequences, primary, Extent::All).await.map(drop)
     }
 
     /// The primary, once it has taken over. Until then, the former primary keeps its runs for the handover.

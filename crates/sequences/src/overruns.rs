@@ -13,10 +13,8 @@ use super::server::Sequence;
 
 /// How long an overrun remains among the node's warnings.
 const WARNING_DURATION: Duration = Duration::from_secs(3600);
-/// `nextval()` writes a WAL record after at most this many values, in addition to those that it caches.
-const VALUES_PER_RECORD: u64 = 32;
-/// A lower bound for the size of that record.
-const RECORD_BYTES_MIN: u64 = 64;
+/// How many warnings are shown.
+const WARNINGS_MAX: usize = 20;
 
 struct Overrun {
     /// The end of the run.
@@ -30,12 +28,6 @@ struct Overrun {
 /// The recent overruns, by the sequence's OID.
 #[derive(Default)]
 pub(super) struct Overruns(Mutex<BTreeMap<u32, Overrun>>);
-
-/// Whether `nextval()` can have advanced the sequence from `earlier` with only `wal_bytes` of WAL.
-pub(super) fn may_be_drawn(sequence: &Sequence, earlier: i64, wal_bytes: u64) -> bool {
-    sequence.steps_from(earlier) / (VALUES_PER_RECORD + sequence.cache)
-        <= wal_bytes / RECORD_BYTES_MIN + 1
-}
 
 impl Overruns {
     /// Records that the sequence has passed `after`, the end of its run.
@@ -66,7 +58,7 @@ impl Overruns {
         overruns.insert(sequence.oid, overrun);
     }
 
-    /// Records that a failed primary may have drawn more values from an undivided sequence than were skipped.
+    /// Records that a failed primary may have drawn more values from a sequence than were skipped.
     pub(super) fn record_unknown_position(&self, sequence: &Sequence) {
         let warning = format!(
             "sequence {} may repeat values that the failed primary returned last: compare it with the values in use, \
@@ -104,7 +96,15 @@ impl Overruns {
 
     pub(super) fn warnings(&self) -> Vec<String> {
         self.retain(|_| true);
-        self.0.lock().values().filter_map(|overrun| overrun.warning.clone()).collect()
+        let overruns = self.0.lock();
+        let mut all = overruns.values().filter_map(|overrun| overrun.warning.as_ref());
+        let mut warnings: Vec<_> = all.by_ref().take(WARNINGS_MAX).cloned().collect();
+        let more = all.count();
+        warnings.extend(
+            (more > 0)
+                .then(|| format!("{more} more sequences may repeat values: see the agent's log")),
+        );
+        warnings
     }
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
-use synapsedb_core::ids::NodeId;
+use serde_json::Value;
+use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
 use synapsedb_core::sequence::{
     Allocation, Definition, Layout, LocalState, Plan, Reservation, ReservationKind, Run,
@@ -120,6 +121,36 @@ impl MarkKey {
     }
 }
 
+/// A primary's last complete check: when it had written the WAL up to `wal`, all sequences were within their runs.
+#[derive(Clone, Copy)]
+pub(super) struct CheckRecord {
+    pub(super) epoch: Epoch,
+    pub(super) node: NodeId,
+    pub(super) wal: Lsn,
+}
+
+impl CheckRecord {
+    /// The record that a row of `synapsedb.sequence_taken` contains, if any.
+    pub(super) fn of((key, mark): (&MarkKey, &Mark)) -> Option<Self> {
+        let epoch = Epoch(key.name.1.parse().ok().filter(|_| key.name.0 == "synapsedb")?);
+        let wal = Lsn(mark.0.try_into().ok()?);
+        Some(Self { epoch, node: key.reservation(*mark)?.node, wal })
+    }
+}
+
+/// A plan in the form that the server executes.
+pub(super) fn encode(sequence: &Sequence, allocation: &Allocation<'_>, plan: &Plan) -> Value {
+    tracing::debug!(name = ?sequence.name, ?plan, "updating a sequence");
+    let reservations: Vec<_> =
+        plan.reservations.iter().map(|own| (node_column(own), own.upto, own.claimed)).collect();
+    serde_json::json!({
+        "oid": sequence.oid, "creator": sequence.creator.unwrap_or(allocation.cluster.me),
+        "recorded": sequence.run, "expected": allocation.expected(plan), "set": plan.set, "run": plan.run,
+        "watch": allocation.layout.watch(plan.run), "reservations": reservations,
+        "voids_before": plan.voids_before,
+    })
+}
+
 fn node_column(reservation: &Reservation) -> i32 {
     let index =
         (0..).zip(KINDS).find(|(_, kind)| *kind == reservation.kind).map_or(0, |(index, _)| index);
@@ -176,19 +207,41 @@ impl Server {
         allocation: &Allocation<'_>,
         plan: &Plan,
     ) -> Result<bool> {
-        tracing::debug!(name = ?sequence.name, ?plan, "updating a sequence");
-        let reservations: Vec<_> =
-            plan.reservations.iter().map(|own| (node_column(own), own.upto, own.claimed)).collect();
-        let plan = serde_json::json!({
-            "creator": sequence.creator.unwrap_or(allocation.cluster.me), "recorded": sequence.run,
-            "expected": allocation.expected(plan), "set": plan.set, "run": plan.run,
-            "watch": allocation.layout.watch(plan.run), "reservations": reservations,
-            "voids_before": plan.voids_before,
-        })
-        .to_string();
-        let sql = "select synapsedb.execute_sequence_plan($1, $2::text::jsonb)";
-        let rows = unless_refused(self.0.query_again(sql, &[&sequence.oid, &plan]).await)?;
-        Ok(rows.is_some_and(|rows| rows.iter().all(|row| row.get(0))))
+        Ok(!self.execute_all(&[encode(sequence, allocation, plan)]).await?.is_empty())
+    }
+
+    /// Executes [encoded](encode) plans in one transaction, and returns the OIDs of those that were executed.
+    pub(super) async fn execute_all(&self, plans: &[Value]) -> Result<Vec<u32>> {
+        let mut executed = Vec::new();
+        if plans.len() > 1
+            && let Some(executed) = self.try_execute(plans).await?
+        {
+            return Ok(executed);
+        }
+        // A plan that the server rejects must not prevent the others.
+        for plan in plans.chunks(1) {
+            executed.extend(self.try_execute(plan).await?.unwrap_or_default());
+        }
+        Ok(executed)
+    }
+
+    async fn try_execute(&self, plans: &[Value]) -> Result<Option<Vec<u32>>> {
+        let sql = "select synapsedb.execute_sequence_plans($1::text::jsonb)";
+        let row = self.0.query_one_again(sql, &[&serde_json::to_string(plans)?]).await;
+        Ok(unless_refused(row)?.map(|row| row.get(0)))
+    }
+
+    /// Whether an open transaction may be using a sequence that no scan can find.
+    pub(super) async fn has_uncommitted_sequences(&self) -> Result<bool> {
+        let row = self.0.query_one_again(include_str!("sql/uncommitted_sequences.sql"), &[]).await;
+        Ok(unless_refused(row)?.is_none_or(|row| row.get(0)))
+    }
+
+    /// Replicates this node's [`CheckRecord`]. Returns whether it succeeded.
+    pub(super) async fn record_check(&self, epoch: Epoch, wal: Lsn) -> Result<bool> {
+        let (epoch, wal) = (i64::try_from(epoch.0)?, i64::try_from(wal.0)?);
+        let rows = self.0.query_again(include_str!("sql/record_check.sql"), &[&epoch, &wal]).await;
+        Ok(unless_refused(rows)?.is_some())
     }
 
     /// Starts a transaction in which no client can draw from the sequence, and returns its current state. It must be

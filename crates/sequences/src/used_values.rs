@@ -1,5 +1,6 @@
 //! Finds the values that a failed node has stored in rows, but has not announced: it may have overrun its range, or
-//! used a new sequence, since its agent's last check.
+//! used a new sequence, since its agent's last check. This serves the sequences that cannot afford to skip all values
+//! that the node can have generated.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,6 +29,19 @@ pub(super) async fn reserve(
     let mut sequences = Vec::from_iter(sequences);
     // New tables are the most likely to have been loaded.
     sequences.sort_by_key(|sequence| Reverse(sequence.oid));
+    sequences.retain(|sequence| {
+        view.allocation(sequence).is_some_and(|allocation| {
+            let is_skipped = allocator.last_possible(sequence, &allocation).is_some();
+            // The routers have waited for the reservations of a sequence with few values.
+            if !is_skipped
+                && allocator.unchecked_bytes.is_some()
+                && !allocation.layout.has_few_values()
+            {
+                allocator.overruns.record_unknown_position(sequence);
+            }
+            !is_skipped
+        })
+    });
     for (searched, sequence) in sequences.iter().enumerate() {
         if started.elapsed() > SEARCH_TIME_MAX {
             let skipped = sequences.len() - searched;

@@ -318,13 +318,17 @@ impl RowRecheck<'_> {
                 if self.gives_way(row)? {
                     any = true;
                     let writer = quote::literal(row.get(0));
-                    let parts = [("table", table.as_str()), ("found", &found), ("writer", &writer)];
-                    let delete = quote::fill(include_str!("sql/delete_older.sql"), &parts);
+                    let kept_row = self.kept_row(&table, indexes).await?;
                     let parts = [
-                        (
-                            "delete",
-                            OwnerStatement::new(&table, &delete, &parameters).rows(&["jsonb"]),
-                        ),
+                        ("table", table.as_str()),
+                        ("found", &found),
+                        ("writer", &writer),
+                        ("kept_row", &kept_row),
+                    ];
+                    let delete = quote::fill(include_str!("sql/delete_older.sql"), &parts);
+                    let delete = OwnerStatement::new(&table, &delete, &parameters);
+                    let parts = [
+                        ("delete", delete.rows(&["jsonb", "text[]"])),
                         ("time", version.commit_time.unix_us().to_string()),
                         ("schema_name", quote::literal(&relation.schema)),
                         ("table_name", quote::literal(&relation.name)),
@@ -387,6 +391,18 @@ impl RowRecheck<'_> {
         let rows = client.query(&sql, &[]).await;
         client.batch_execute("rollback").await?;
         Ok(rows?.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// The expression for `synapsedb.conflict.kept_row` of a row that is found in these indexes.
+    async fn kept_row(&self, table: &str, indexes: &[(&UniqueIndex, bool)]) -> Result<String> {
+        if indexes.iter().all(|(index, _)| index.is_primary) {
+            return Ok("null::text[]".to_owned());
+        }
+        let columns =
+            self.client.query(include_str!("sql/insertable_columns.sql"), &[&table]).await?;
+        let pair = |name: &str| format!("{}, {}", quote::literal(name), keys::text_sql("t", name));
+        let pairs: Vec<_> = columns.iter().map(|row| pair(row.get(0))).collect();
+        Ok(format!("array[{}]::text[]", pairs.join(", ")))
     }
 
     /// A row of which nothing but the primary key is known.

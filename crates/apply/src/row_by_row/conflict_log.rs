@@ -1,6 +1,6 @@
 //! Logs a resolved conflict as a row of `synapsedb.conflict`, in the transaction that resolves it.
 
-use synapsedb_core::change::Value;
+use synapsedb_core::change::{Tuple, Value};
 use synapsedb_core::version::RowVersion;
 use synapsedb_pg::quote;
 use synapsedb_replica::this_node::clock::sql_time;
@@ -24,6 +24,8 @@ pub(super) struct Conflict<'a> {
     policy: Option<String>,
     /// Identifies the row and the writes that its policy has resolved together.
     settled: Option<String>,
+    /// The row that the conflict deletes, which is kept until an operator dismisses it.
+    kept_row: Option<Tuple<'a>>,
 }
 
 impl<'a> Conflict<'a> {
@@ -37,7 +39,19 @@ impl<'a> Conflict<'a> {
             detail: None,
             policy: None,
             settled: None,
+            kept_row: None,
         }
+    }
+
+    /// The incoming row takes a unique value from the `holder`, which is deleted.
+    pub(super) fn displacing(holder: &'a LocalRow, new: &'a [Value<'a>]) -> Self {
+        Self::new("unique", "apply_remote").remote(new).local(Some(holder)).keeping(holder.tuple())
+    }
+
+    /// The row that the conflict deletes.
+    pub(super) fn keeping(mut self, row: Tuple<'a>) -> Self {
+        self.kept_row = Some(row);
+        self
     }
 
     /// The incoming row, without the values that an update has omitted.
@@ -135,12 +149,33 @@ pub(super) fn log_entry(target: &Target<'_>, conflict: &Conflict<'_>) -> StoredS
     let mut parameters = Vec::from(texts.map(Parameter::optional));
     let local_sql = large_local.as_ref().map(|row| row.sql(7, &mut parameters));
     let remote_sql = remote.as_ref().map(|row| row.sql(8, &mut parameters));
+    let kept_sql = conflict.kept_row.as_ref().map(|row| kept_row_sql(plan, row, &mut parameters));
     let rows = [
+        ("kept_row", kept_sql.as_deref().unwrap_or("null")),
         ("local_row", local_sql.as_deref().unwrap_or("$7::jsonb")),
         ("remote_row", remote_sql.as_deref().unwrap_or("$8::jsonb")),
     ];
     let sql = quote::fill(include_str!("sql/insert_conflict.sql"), &rows);
     StoredStatement::new(target.session, sql, &parameters)
+}
+
+/// Appends the row's values to `parameters`, and returns an expression for `kept_row`. Unlike `jsonb`, it preserves
+/// every value exactly, at any size.
+fn kept_row_sql<'a>(plan: &Plan, row: &[Value<'a>], parameters: &mut Vec<Parameter<'a>>) -> String {
+    let mut elements = Vec::new();
+    for (column, value) in plan.columns.iter().zip(row).filter(|(column, _)| column.insertable()) {
+        parameters.push(match *value {
+            Value::Null => Parameter::Null,
+            Value::Text(text) => Parameter::Text(text),
+            Value::Unchanged | Value::Binary(_) => continue,
+        });
+        elements.push(format!(
+            "{}, ${}::text",
+            quote::literal(&column.local.name),
+            parameters.len()
+        ));
+    }
+    format!("array[{}]::text[]", elements.join(", "))
 }
 
 /// Adds to the detail of a conflict which values were too large for the log.

@@ -25,10 +25,11 @@ const LOGGED_PARAMETERS: &str = "action backup candidate database force from gid
 /// The changes of `/raft/members`, whose parameters are nested.
 const MEMBER_CHANGES: &[&str] = &["admit", "dismiss", "remove", "require", "reserve"];
 /// The routes that operations call in a loop.
-const REPEATED_PATHS: [&str; 4] = [
+const REPEATED_PATHS: [&str; 5] = [
     "/backup/archive",
     "/databases/catch-up",
     "/large-objects/step",
+    "/replication/conflicts/export",
     "/replication/orphans/export",
 ];
 /// The parameters of a larger body are not logged.

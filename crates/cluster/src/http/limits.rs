@@ -14,12 +14,14 @@ use super::Config;
 use super::api::ErrorBody;
 
 /// The routes that wait for transactions or read much data, and the time that they get in addition.
-const SLOW_PATHS: [&str; 9] = [
+const SLOW_PATHS: [&str; 11] = [
     "/replication/quarantine/skip",
     "/databases/adopt",
     "/switchover",
     "/maintenance",
     "/schema/diff",
+    "/replication/conflicts/export",
+    "/replication/conflicts/dismiss",
     "/replication/orphans/export",
     "/replication/orphans/dismiss",
     "/config",

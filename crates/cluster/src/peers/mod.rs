@@ -499,7 +499,7 @@ impl Handle {
     }
 
     /// Whether `node` responds at its current address.
-    pub(crate) async fn responds(&self, node: NodeId) -> bool {
+    pub async fn responds(&self, node: NodeId) -> bool {
         let timeout = self.shared.config.connect_timeout();
         let response = self.call_within(node, round_trip::SERVICE, Bytes::new(), timeout).await;
         matches!(response, Ok(_) | Err(CallError::Remote { .. }))

@@ -91,52 +91,13 @@ impl Allocation<'_> {
     /// The next step that keeps this node's values apart from those of the others. A node that `is_new_primary`
     /// continues above all values that other nodes have used.
     pub fn plan(&self, is_new_primary: bool) -> Plan {
-        let (layout, LocalState { value, is_called, .. }) = (&self.layout, self.local);
-        let floor = self.floor(is_new_primary);
-        if self.is_exhausted() {
-            let used = self.own(ReservationKind::Run).map(|own| own.upto);
-            let next = floor.and_then(|_| self.above(floor.into_iter().chain(used)));
-            return next.map_or_else(
-                || Plan { run: (value, value), ..Plan::default() },
-                |next| self.move_to(next),
-            );
-        }
-        let (low, mut high) = self.run();
-        let is_reset = !is_called && value != low && !self.is_primary();
-        if is_reset || !(low.min(high)..=low.max(high)).contains(&value) {
-            return Plan {
-                voids_before: (self.is_primary() && layout.is_past(low, value)).then_some(low),
-                passed: (is_called && layout.is_past(value, high)).then_some(high),
-                ..self.claim()
-            };
-        }
-        if layout.last(layout.block_of(high)) != high {
-            return self.adopt_layout();
-        }
-        if floor.is_some_and(|floor| layout.is_past(floor, self.used())) {
-            match self.above(floor) {
-                Some(next) if is_called && !self.is_primary() => {
-                    return Plan { reservations: self.announce(high), ..self.move_to(next) };
-                }
-                Some(next) => return self.move_to(next),
-                None if self.others().any(|other| self.is_claimed_by(other))
-                    || is_new_primary && !self.may_decrease() =>
-                {
-                    return self.exhaust();
-                }
-                None => return self.keep((low, high), is_called),
-            }
-        }
-        if layout.block_of(value) == layout.block_of(high) {
-            high = self.run_from(value).1;
-        }
-        if is_called
-            && layout.is_past(value, layout.watch((low, high)))
-            && let Some(next) = self.above([high])
-        {
-            return Plan { set: Some((next, false)), ..self.keep(self.run_from(next), true) };
-        }
-        self.keep((low, high), is_called)
+        self.plan_above(self.floor(is_new_primary), is_new_primary)
+    }
+
+    /// The next step of a new primary whose failed predecessor may have used all values up to `last`.
+    pub fn plan_after_failure(&self, last: i64) -> Plan {
+        let floor = self.floor(true).filter(|floor| self.layout.is_past(*floor, last));
+        self.plan_above(floor.or(Some(last)), true)
     }
 
     /// Whether a switchover hands this sequence over.
@@ -210,6 +171,55 @@ impl Allocation<'_> {
         self.reservations.iter().filter(|other| other.node != self.cluster.me)
     }
 
+    fn plan_above(&self, floor: Option<i64>, is_new_primary: bool) -> Plan {
+        let (layout, LocalState { value, is_called, .. }) = (&self.layout, self.local);
+        if self.is_exhausted() {
+            let used = self.own(ReservationKind::Run).map(|own| own.upto);
+            let next = floor.and_then(|_| self.above(floor.into_iter().chain(used)));
+            return next.map_or_else(
+                || Plan { run: (value, value), ..Plan::default() },
+                |next| self.move_to(next),
+            );
+        }
+        let (low, mut high) = self.run();
+        let is_reset = !is_called && value != low && !self.is_primary();
+        if is_reset || !(low.min(high)..=low.max(high)).contains(&value) {
+            return Plan {
+                voids_before: (self.is_primary() && layout.is_past(low, value)).then_some(low),
+                passed: (is_called && layout.is_past(value, high)).then_some(high),
+                ..self.claim()
+            };
+        }
+        if layout.last(layout.block_of(high)) != high {
+            return self.adopt_layout();
+        }
+        if floor.is_some_and(|floor| layout.is_past(floor, self.used())) {
+            match self.above(floor) {
+                Some(next) if is_called && !self.is_primary() => {
+                    return Plan { reservations: self.announce(high), ..self.move_to(next) };
+                }
+                Some(next) => return self.move_to(next),
+                None if is_new_primary || self.others().any(|other| self.is_claimed_by(other)) => {
+                    return self.exhaust();
+                }
+                None => return self.keep((low, high), is_called),
+            }
+        }
+        if layout.block_of(value) == layout.block_of(high) {
+            high = self.run_from(value).1;
+        }
+        if is_called && layout.is_past(value, layout.watch((low, high))) {
+            if let Some(next) = self.above([high]) {
+                return Plan { set: Some((next, false)), ..self.keep(self.run_from(next), true) };
+            }
+            // The server would continue into values that another node has used.
+            if self.others().any(|other| layout.is_past(other.upto, high)) {
+                return Plan { reservations: self.announce(high), ..self.exhaust() };
+            }
+        }
+        self.keep((low, high), is_called)
+    }
+
     /// Keeps the value to which a user has set the sequence, and makes the other nodes continue above that value.
     fn claim(&self) -> Plan {
         let run = self.run_from(self.local.value);
@@ -258,7 +268,7 @@ impl Allocation<'_> {
         Plan { set: Some((end, true)), run: (end, end), ..Plan::default() }
     }
 
-    fn is_exhausted(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         let end = self.layout.end();
         self.local.is_called && (self.local.value, self.local.run) == (end, Some((end, end)))
     }
@@ -280,17 +290,12 @@ impl Allocation<'_> {
         self.cluster.primary == Some(self.cluster.me)
     }
 
-    /// Whether the user has been warned that a new primary can return lower values.
-    fn may_decrease(&self) -> bool {
-        self.local.is_distributed || self.layout.has_few_values()
-    }
-
     fn is_claimed_by(&self, other: &Reservation) -> bool {
         other.claimed && self.layout.is_past(other.upto, self.used())
     }
 
     /// The value that precedes the next value to be generated.
-    fn used(&self) -> i64 {
+    pub(super) fn used(&self) -> i64 {
         if self.local.is_called { self.local.value } else { self.layout.before(self.local.value) }
     }
 

@@ -17,7 +17,8 @@ const BLOCK_MIN: i128 = 8;
 /// A sequence with fewer rounds of blocks is short.
 const SHORT_ROUNDS: i64 = 1024;
 
-/// DDL warns of a sequence with fewer rounds of blocks (`synapsedb.report_sequence_limits`).
+/// DDL warns of a sequence with fewer rounds of blocks (`synapsedb.report_sequence_limits`), and routers wait for its
+/// reservations (`short sequence` in the catalog of effects).
 const FEW_ROUNDS: i128 = 16;
 
 /// A sequence as it was declared.
@@ -40,7 +41,7 @@ pub struct Definition {
 pub struct Layout {
     pub(super) definition: Definition,
     /// The number of values in a block.
-    length: i128,
+    pub(super) length: i128,
     pub(super) shares: i64,
     pub(super) creator: NodeId,
 }
@@ -109,7 +110,7 @@ impl Layout {
     }
 
     /// Whether a few failovers can skip all values of the sequence.
-    pub(super) fn has_few_values(&self) -> bool {
+    pub fn has_few_values(&self) -> bool {
         let Definition { start, increment, .. } = self.definition;
         let steps = (i128::from(self.end()) - i128::from(start)) / i128::from(increment);
         steps + 1 < FEW_ROUNDS * i128::from(self.shares) * self.length

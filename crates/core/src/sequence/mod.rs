@@ -12,12 +12,14 @@
 //! That skips up to a round of blocks, of which a *short* sequence has few. In a switchover, the former primary
 //! therefore hands the rest of its run over to the new primary.
 //!
-//! **Layers:** `layout` ← `allocation`
+//! **Layers:** `layout` ← `allocation` ← `wal_bound`
 
 mod allocation;
 mod layout;
 #[cfg(test)]
 mod tests;
+mod wal_bound;
 
 pub use allocation::{Allocation, Cluster, LocalState, Plan, Reservation, ReservationKind, Run};
 pub use layout::{Definition, Layout, SHARES};
+pub use wal_bound::values_max;

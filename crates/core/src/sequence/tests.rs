@@ -212,6 +212,44 @@ fn the_last_values_of_a_long_sequence_survive_a_switchover_but_not_a_failover() 
 }
 
 #[test]
+fn failovers_exhaust_a_short_sequence_without_repeating_a_value() {
+    let mut simulation = Simulation::new(1, 32_767, false);
+    let is_exhausted = (1..20).any(|round| {
+        let primary = round % 3 + 1;
+        simulation.primary = Some(primary);
+        simulation.step(primary, |allocation| allocation.plan(true));
+        simulation.check_all();
+        simulation.draw(primary, 50).is_none()
+    });
+    assert!(is_exhausted);
+}
+
+#[test]
+fn a_node_stops_at_its_last_block_instead_of_entering_used_blocks() {
+    let mut simulation = Simulation::new(1, 32_767, true);
+    for number in [2, 3, 1] {
+        while simulation.draw(number, 20).is_some() {}
+    }
+}
+
+#[test]
+fn a_new_primary_continues_above_all_values_that_fit_into_the_wal() {
+    for (increment, max) in [(1, i64::from(i32::MAX)), (-50, i64::MAX)] {
+        for is_distributed in [false, true] {
+            let mut simulation = Simulation::new(increment, max, is_distributed);
+            let drawn = values_max(1, 10_000_000);
+            let used = i64::try_from(drawn + 14 * 65_536).unwrap() * increment;
+            (simulation.primary, simulation.imported) = (Some(2), used);
+            simulation.step(2, |allocation| {
+                assert_eq!(allocation.last_possible(u64::MAX), None);
+                allocation.plan_after_failure(allocation.last_possible(drawn).unwrap())
+            });
+            assert!((simulation.draw(2, 1).unwrap() - used) / increment < 2 * 16 * 65_536);
+        }
+    }
+}
+
+#[test]
 fn values_remain_unique_when_the_type_is_widened() {
     let mut simulation = Simulation::new(1, 32_767, false);
     simulation.draw(2, 5);

@@ -85,7 +85,7 @@ begin
 end
 $identify$;
 
--- Reports a sequence whose values can repeat or decrease after a few failovers.
+-- Reports a sequence whose values can repeat or run out after a few failovers.
 create or replace function synapsedb.report_sequence_limits(sequence regclass) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $limits$
 declare
@@ -103,8 +103,8 @@ begin
         raise notice 'sequence % cycles or has too few values: every node uses its full range', sequence;
     -- A failover skips up to a round of blocks.
     elsif steps + 1 < 16 * shares * length and synapsedb.warns_of_failover() then
-        raise warning 'sequence % has few values: after some failovers, it can continue at a lower value', sequence
-            using hint = 'Values can then repeat. To prevent that, give the sequence a larger range.';
+        raise warning 'sequence % has few values: a few failovers can exhaust it', sequence
+            using hint = 'nextval() then fails. To prevent that, give the sequence a larger range.';
     end if;
 end
 $limits$;

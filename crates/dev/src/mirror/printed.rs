@@ -3,16 +3,18 @@
 use crate::regress::suite::Printed;
 
 /// Parts of lines that the cluster adds: its notices, and the `\d` output for its publication and for keyless tables.
-const OWN_LINES: [&str; 36] = [
+const OWN_LINES: [&str; 38] = [
     " has no primary key: updates and deletes are replicated by whole rows, slowly",
     "HINT:  Add a primary key.",
     " is unlogged: its rows stay on this node",
     " took effect on this node only",
     "HINT:  Keep large values in a column of type bytea.",
     " cycles or has too few values: every node uses its full range",
+    " has few values: a few failovers can exhaust it",
     " has few values: after some failovers, it can continue at a lower value",
     "HINT:  The table is emptied when the primary changes.",
     "HINT:  Values can repeat after a failover.",
+    "HINT:  nextval() then fails. To prevent that",
     "HINT:  Values can then repeat. To prevent that",
     "PL/pgSQL function synapsedb.report_sequence_limits(",
     "SQL statement \"SELECT synapsedb.report_sequence_limits(",

@@ -1,7 +1,8 @@
 //! Terminates the sessions that the routers of other nodes have abandoned on this node's server.
 //!
-//! A server is not notified when a router's host fails, or when a router closes a connection during a network
-//! partition. Until TCP detects the loss, such a session holds its locks and blocks writers and apply workers.
+//! A server is not notified when a router's host or the link to that host fails, or when a router closes a connection
+//! during a network partition. Until TCP detects the loss, such a session holds its locks and blocks writers and apply
+//! workers. A short `tcp_user_timeout` would also end sessions that block nothing, and those of slow readers.
 //!
 //! **Runs on:** every node. **Invariant:** only sessions that a router has reported as its own are terminated.
 //!
@@ -27,6 +28,7 @@ pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Componen
     let task = Arc::new(Task {
         config,
         me,
+        peers: peers.clone(),
         gossip: gossip.clone(),
         raft: raft.clone(),
         replication: replication.clone(),
@@ -39,6 +41,6 @@ pub fn new(config: failover::Config, dependencies: Dependencies<'_>) -> Componen
     });
     let (peers, backends) = (peers.clone(), router.backends().clone());
     Component::new(()).with_loop("abandoned sessions", async move {
-        tokio::join!(report::run(&peers, &backends), task.run());
+        tokio::join!(report::run(&peers, &backends), task.probe(), task.run());
     })
 }

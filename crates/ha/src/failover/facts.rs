@@ -160,7 +160,7 @@ fn agent(node: NodeId, member: &MemberView, own: NodeId, reachable: bool) -> Age
 }
 
 /// Whether the node has recently exchanged heartbeats with a majority of the active members, counting itself.
-pub(crate) fn is_reachable(
+pub(super) fn is_reachable(
     node: NodeId,
     state: &ClusterState,
     view: &View,

@@ -36,7 +36,6 @@ mod task;
 mod tests;
 
 pub use disk_probe::Directories;
-pub(crate) use facts::is_reachable;
 use history::History;
 use task::Task;
 pub(crate) use task::wall_clock;

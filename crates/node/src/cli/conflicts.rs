@@ -1,11 +1,14 @@
-//! `synapsedb conflicts`: lists the resolved conflicts of all nodes.
+//! `synapsedb conflicts`: the resolved conflicts of all nodes, and the rows that unique conflicts have deleted.
 
+use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use synapsedb_cluster::http::api::rfc3339;
+use synapsedb_ops::layout::{Cluster, Node};
 
 use super::entry_id::EntryId;
 use super::output::{self, Format, field};
@@ -18,6 +21,24 @@ pub(super) enum Command {
     Ls(ListArguments),
     /// Show a conflict and both rows
     Show(ShowArguments),
+    /// Print the rows that unique conflicts have deleted as SQL
+    Export {
+        #[command(flatten)]
+        data: DatabaseSelection,
+        /// Conflict identifier, such as 2/17 [default: all kept rows]
+        id: Option<EntryId>,
+    },
+    /// Stop keeping rows that unique conflicts have deleted
+    Dismiss {
+        #[command(flatten)]
+        data: DatabaseSelection,
+        /// Conflict identifier, such as 2/17
+        #[arg(required_unless_present = "all")]
+        id: Option<EntryId>,
+        /// Dismiss all kept rows on all nodes
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
+    },
 }
 
 /// The arguments of `conflicts ls`.
@@ -37,6 +58,9 @@ pub(super) struct ListArguments {
     /// Show only conflicts since a timestamp or within an interval (30s, 10m, 2h, 7d)
     #[arg(long)]
     since: Option<String>,
+    /// Show only conflicts that keep a deleted row until it is dismissed
+    #[arg(long)]
+    kept: bool,
     /// Maximum number of conflicts
     #[arg(long, default_value_t = 50)]
     limit: u32,
@@ -59,6 +83,8 @@ pub(super) struct ShowArguments {
 pub(super) fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Ls(arguments) => list(arguments),
+        Command::Export { data, id } => export(&data.cluster()?, *id),
+        Command::Dismiss { data, id, all: _ } => dismiss(&data.cluster()?, *id),
         Command::Show(arguments) => {
             let cluster = arguments.data.cluster()?;
             let (node, number) = arguments.id.of(&cluster, arguments.node)?;
@@ -75,6 +101,7 @@ fn list(arguments: &ListArguments) -> Result<ExitCode> {
     let mut query = vec![("limit", arguments.limit.to_string())];
     let filters = [("table", arguments.table.clone()), ("type", arguments.kind.clone())];
     query.extend(filters.into_iter().filter_map(|(name, value)| Some((name, value?))));
+    query.extend(arguments.kept.then(|| ("kept", "true".to_owned())));
     if let Some(since) = &arguments.since {
         query.push(("since", instant(since, SystemTime::now())?));
     }
@@ -90,6 +117,57 @@ fn list(arguments: &ListArguments) -> Result<ExitCode> {
     } else {
         super::print_line(render(&conflicts));
     }
+    Ok(repl::report_unreachable(&unreachable))
+}
+
+/// Prints each row once, although several nodes keep it.
+fn export(cluster: &Cluster, id: Option<EntryId>) -> Result<ExitCode> {
+    let (mut out, mut printed) = (std::io::stdout().lock(), BTreeSet::new());
+    on_nodes(cluster, id, |node, id| {
+        let mut after = Value::Null;
+        loop {
+            let request = json!({ "id": id, "after": after });
+            let page =
+                api::post_within(node, "/replication/conflicts/export", &request, api::LONG)?;
+            let Some(rows) = page["rows"].as_array().filter(|rows| !rows.is_empty()) else {
+                return Ok(());
+            };
+            for row in rows {
+                after = row["id"].clone();
+                let statement = row["statement"].as_str().unwrap_or_default();
+                if printed.insert(statement.to_owned()) {
+                    writeln!(out, "-- conflict {}/{after}\n{statement}", node.id)?;
+                }
+            }
+        }
+    })
+}
+
+fn dismiss(cluster: &Cluster, id: Option<EntryId>) -> Result<ExitCode> {
+    on_nodes(cluster, id, |node, id| {
+        let request = json!({ "id": id.map_or("all".to_owned(), |id| id.to_string()) });
+        let body = api::post_within(node, "/replication/conflicts/dismiss", &request, api::LONG)?;
+        super::print_line(format_args!(
+            "Dismissed {} row(s) on node {}.",
+            field(&body, "dismissed"),
+            node.id
+        ));
+        Ok(())
+    })
+}
+
+/// Runs `work` for one entry on its node, or for all entries on every node, and reports the nodes on which it fails.
+fn on_nodes(
+    cluster: &Cluster,
+    id: Option<EntryId>,
+    mut work: impl FnMut(&Node, Option<i64>) -> Result<()>,
+) -> Result<ExitCode> {
+    if let Some(id) = id {
+        let (node, number) = id.of(cluster, None)?;
+        return work(node, Some(number)).map(|()| ExitCode::SUCCESS);
+    }
+    let results = cluster.nodes.iter().map(|node| (node, work(node, None).map(|()| Value::Null)));
+    let (_, unreachable) = repl::gather(results.collect(), "")?;
     Ok(repl::report_unreachable(&unreachable))
 }
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use serde::Serialize;
 use serde_json::Value;
-use synapsedb_cluster::component::LAG_WARNING;
+use synapsedb_cluster::component::{KEPT_ROWS_WARNING, LAG_WARNING};
 use synapsedb_core::zone::Labels;
 use synapsedb_external::LinkBody;
 use synapsedb_ha::failover::api::TakeoverStatus;
@@ -87,6 +87,9 @@ pub(super) struct NodeReport {
     pub(super) stuck: Vec<String>,
     /// The problems of a node that is nevertheless ready.
     pub(super) warnings: Vec<String>,
+    /// Reports of rows that unique conflicts have deleted.
+    #[serde(skip)]
+    kept_rows: Vec<String>,
     /// Databases that are on this node only.
     pub(super) other_databases: Vec<String>,
     /// The raw responses.
@@ -137,6 +140,8 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
     let running = lanes.iter().filter(|lane| number(lane, &["lag_bytes"]).is_some());
     let body = ready.as_ref().map_or("", |(_, body)| body);
     let is_ready = matches!(ready, Ok((200, _)));
+    let (kept_rows, warnings): (Vec<_>, Vec<_>) =
+        warnings(body).into_iter().partition(|(name, _)| name == KEPT_ROWS_WARNING);
     NodeReport {
         id: node.id.get(),
         labels: Labels::default(),
@@ -163,7 +168,8 @@ fn query_node(cluster: &Cluster, node: &Node) -> NodeReport {
         lags: lag_warning(body).is_some(),
         stuck: lanes.iter().filter_map(stuck).collect(),
         other_databases: status.as_ref().map(other_databases).unwrap_or_default(),
-        warnings: warnings(body)
+        kept_rows: kept_rows.iter().map(|(_, text)| format!("node {}: {text}", node.id)).collect(),
+        warnings: warnings
             .into_iter()
             // On a node that is not ready, lag is either the cause or a consequence of that state.
             .filter(|(name, _)| is_ready || name != LAG_WARNING)
@@ -255,6 +261,7 @@ fn summarize(cluster: &Cluster, mut nodes: Vec<NodeReport>) -> Report {
             .into_iter()
             .chain(nodes.iter().find_map(|node| durability_warning(node.status.as_ref()?)))
             .chain(nodes.iter().filter_map(missing_heartbeats))
+            .chain(nodes.iter().flat_map(|node| node.kept_rows.clone()))
             .collect(),
         notes: unoptimized_agents(&nodes).into_iter().collect(),
         hints: hints::collect(cluster, &nodes),

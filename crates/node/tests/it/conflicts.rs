@@ -706,3 +706,50 @@ async fn a_bulk_load_that_follows_conflicts_is_not_applied_row_by_row() {
     // Row by row, each change has its own subtransaction.
     cluster.all_show("select count(distinct xmin::text) from loaded where id > 0", &["1"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_row_that_a_unique_conflict_deletes_is_kept_whole_until_it_is_dismissed() {
+    let cluster = binary().lay_out(3);
+    for node in cluster.nodes() {
+        node.configure("replication.conflict_rows_max", 1);
+    }
+    cluster.start().await;
+    let table = "create table people (id int generated always as identity primary key, mail text unique, doc json,
+            nothing jsonb, absent jsonb, amount numeric, marks int[], twice int generated always as (id * 2) stored);
+        create table twins (id int primary key)";
+    cluster.node(1).sql(table).await;
+    cluster.all_show("table twins", &[]).await;
+    let loser = r#"insert into people overriding system value values
+        (1, 'a@b', '{"b": "it''s \\", "b":  2}', 'null', null, 0.12345678901234567890123, '[0:1]={1,2}')"#;
+    let row =
+        cluster.node(1).value(&format!("begin; {loser} returning people::text; rollback")).await;
+    let winner = "insert into people (id, mail) overriding system value values (2, 'a@b')";
+    concurrently(&cluster, &[(1, loser), (2, winner)]).await;
+    cluster.all_show("select id from people", &["2"]).await;
+    let twins = "insert into twins values (1), (2), (3)";
+    concurrently(&cluster, &[(1, twins), (2, twins)]).await;
+    let log = "select type from synapsedb.conflict order by id";
+    cluster.all_show("select count(*) from twins", &["3"]).await;
+    for node in cluster.nodes() {
+        node.agent_server().sql("update synapsedb.conflict set at = at - interval '1 year'").await;
+    }
+    eventually("the other conflicts have expired", NOTICED, async || {
+        cluster.node(1).shows(log, &["unique"]).await
+    })
+    .await;
+    crate::failover::says(&cluster, &["status"], "node 1: unique conflicts have deleted 1 row(s)")
+        .await;
+    crate::failover::says(&cluster, &["status"], "HEALTHY").await;
+    assert!(cluster.command(&["conflicts", "ls", "--kept"]).contains("public.people"));
+
+    let exported = cluster.command(&["conflicts", "export"]);
+    assert_eq!(exported.matches("insert into").count(), 1, "{exported}");
+    cluster.node(1).sql(&format!("delete from people; {exported}")).await;
+    cluster.all_show("select people::text from people", &[&row]).await;
+
+    assert!(crate::failure(&cluster, &["conflicts", "dismiss", "1/1000"]).contains("keeps no row"));
+    let dismissed = cluster.command(&["conflicts", "dismiss", "--all"]);
+    assert!(dismissed.contains("Dismissed 1 row(s) on node 1."), "{dismissed}");
+    assert_eq!(cluster.command(&["conflicts", "export"]).trim(), "");
+    assert!(!crate::repl::run(&cluster, &["status"], &[]).1.contains("unique conflicts"));
+}

@@ -71,6 +71,7 @@ mod large_values;
 mod latency;
 mod link;
 mod listening;
+mod lost_routers;
 mod machines;
 mod maintenance;
 mod manual;

@@ -148,11 +148,16 @@ create table if not exists synapsedb.conflict (
 );
 -- Identifies the row and the writes that a policy has resolved together, so that a restart does not resolve them again.
 call synapsedb.ensure_column('synapsedb.conflict', 'settled', 'text');
+-- The row that a unique conflict has deleted, until it is dismissed: the name and the exact text of each column, alternating.
+call synapsedb.ensure_column('synapsedb.conflict', 'kept_row', 'text[]');
 do $index$
 begin
     -- IF NOT EXISTS would lock the table first.
     if pg_catalog.to_regclass('synapsedb.conflict_at') is null then
         create index conflict_at on synapsedb.conflict (at);
+    end if;
+    if pg_catalog.to_regclass('synapsedb.conflict_kept') is null then
+        create index conflict_kept on synapsedb.conflict (id) where kept_row is not null;
     end if;
 end
 $index$;

@@ -46,6 +46,7 @@ pub struct Metrics {
     pub gather: Gauge<f64, AtomicU64>,
     conflicts: Family<ConflictLabels, Counter>,
     pub unresolved_orphans: Gauge,
+    pub kept_rows: Gauge,
     pub sequence_overruns: Counter,
     remembered_writes: Gauge,
     pub incomplete: Gauge,
@@ -169,6 +170,11 @@ impl Metrics {
             "synapsedb_orphans_unresolved",
             "Transactions that were discarded after a failover, may have been acknowledged, and are not dismissed",
             self.unresolved_orphans.clone(),
+        );
+        registry.register(
+            "synapsedb_replication_kept_rows",
+            "Rows that unique conflicts have deleted and that are not dismissed, up to 10,000",
+            self.kept_rows.clone(),
         );
         registry.register(
             "synapsedb_replication_sequence_overruns",

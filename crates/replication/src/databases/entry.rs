@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use parking_lot::Mutex;
-use synapsedb_cluster::component::{ApiSurface, LAG_WARNING};
+use synapsedb_cluster::component::{ApiSurface, KEPT_ROWS_WARNING, LAG_WARNING};
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use synapsedb_core::database::DatabaseId;
 use synapsedb_core::ids::NodeId;
@@ -62,7 +62,11 @@ impl Instance {
 
     pub(super) fn warnings(&self) -> Vec<String> {
         // Lag is measured by probes, which stop before a suspension.
-        let sources = self.surface.warnings.iter().filter(|(name, _)| *name != LAG_WARNING);
+        let sources = self
+            .surface
+            .warnings
+            .iter()
+            .filter(|(name, _)| ![LAG_WARNING, KEPT_ROWS_WARNING].contains(name));
         let blocked =
             self.replication.status().lanes.into_iter().filter(|lane| lane.state == "blocked");
         let blocked = blocked.map(|lane| {
@@ -124,6 +128,7 @@ pub(super) struct EntryState {
     pub(super) lacks_room: bool,
     /// The warnings of the last instance.
     pub(super) warnings: Vec<String>,
+    pub(super) kept_rows_warning: Option<String>,
 }
 
 /// Keeps a database from being suspended until it is dropped.

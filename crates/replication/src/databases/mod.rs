@@ -39,7 +39,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use synapsedb_cluster::component::{Component, LAG_WARNING, Port};
+use synapsedb_cluster::component::{Component, KEPT_ROWS_WARNING, LAG_WARNING, Port};
 use synapsedb_cluster::handles::ClusterHandles;
 use synapsedb_cluster::runtime::tasks::Shutdown;
 use tokio::sync::{Notify, watch};
@@ -82,11 +82,13 @@ pub fn new(cluster: &ClusterHandles, main: &monitoring::Handle) -> Component<Han
     verification::serve(&manager);
     let (handle, checked, warning, lagging) =
         (Handle(manager.clone()), manager.clone(), manager.clone(), manager.clone());
+    let keeping = manager.clone();
     Component::new(handle.clone())
         .with_routes(Port::Raft, api::routes(manager.clone()), api::document())
         .with_database_routes(Arc::new(move |name| Box::pin(api::routes_of(handle.clone(), name))))
         .with_readiness_check("databases", move || status::not_ready(&checked))
         .with_warnings("databases", move || status::warnings(&warning))
+        .with_warnings(KEPT_ROWS_WARNING, move || status::kept_rows_warnings(&keeping))
         .with_warnings(LAG_WARNING, move || status::lag_warnings(&lagging))
         .with_metrics(metrics::registry(manager.clone()))
         .with_task("databases", |stop| run(manager, stop))

@@ -45,6 +45,19 @@ pub(super) fn warnings(manager: &Manager) -> Vec<String> {
     all
 }
 
+/// The databases that keep rows which unique conflicts have deleted.
+pub(super) fn kept_rows_warnings(manager: &Manager) -> Vec<String> {
+    let entries: Vec<_> = manager.entries.lock().values().cloned().collect();
+    let warnings = entries.iter().filter_map(|entry| {
+        let warning = match entry.instance() {
+            Some(instance) => instance.replication.kept_rows_warning(),
+            None => entry.state.lock().kept_rows_warning.clone(),
+        };
+        Some(about(manager, entry.id, &warning?))
+    });
+    warnings.collect()
+}
+
 /// The databases in which this node has not caught up with the cluster.
 pub(super) fn lag_warnings(manager: &Manager) -> Vec<String> {
     let (state, survey) = (manager.state(), manager.last_survey());

@@ -115,6 +115,7 @@ pub(super) async fn stop(manager: &Manager, entry: &Entry) -> Result<()> {
         }
         (state.warnings, state.stopped_ms) = (warnings, Some(tick::lease_clock_ms()));
         (state.is_installed, state.is_parked) = (instance.node().activity.is_installed(), false);
+        state.kept_rows_warning = instance.replication.kept_rows_warning();
         state.is_progress_verified = false;
     }
     entry.instance.send_replace(None);

@@ -146,6 +146,11 @@ impl Handle {
         warnings
     }
 
+    /// Reports the rows that unique conflicts have deleted, until they are dismissed.
+    pub(crate) fn kept_rows_warning(&self) -> Option<String> {
+        conflicts::kept::warning(&self.parts.recent.node)
+    }
+
     /// Discards the quarantined changes and verification results whose cause no longer exists.
     ///
     /// # Errors

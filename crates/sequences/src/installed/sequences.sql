@@ -14,7 +14,7 @@ call synapsedb.ensure_column('synapsedb.sequence', 'reserved_as', 'text[]');
 call synapsedb.ensure_column('synapsedb.sequence', 'is_distributed', 'boolean');
 
 -- The reservations of all nodes. Replicated. A multiple of 100000 is added to the node ID for each kind of reservation other than
--- a run, so that earlier releases ignore those rows.
+-- a run, so that earlier releases ignore those rows. The rows of schema `synapsedb` record the checks of primaries.
 create table if not exists synapsedb.sequence_taken (
     schema_name text not null,
     sequence_name text not null,
@@ -211,6 +211,25 @@ begin
 end
 $plan$;
 
+-- Executes several plans in one transaction, and returns the sequences whose plans were executed.
+create or replace function synapsedb.execute_sequence_plans(plans jsonb) returns oid[]
+language plpgsql set search_path = pg_catalog, pg_temp as $plans$
+declare
+    plan jsonb;
+    executed oid[] := '{}';
+begin
+    for plan in select jsonb_array_elements(plans) loop
+        begin
+            if synapsedb.execute_sequence_plan((plan ->> 'oid')::oid, plan) then
+                executed := executed || (plan ->> 'oid')::oid;
+            end if;
+        exception when lock_not_available or deadlock_detected then
+        end;
+    end loop;
+    return executed;
+end
+$plans$;
+
 -- Blocks nextval() until the end of the transaction. LOCK does not accept a sequence.
 create or replace function synapsedb.lock_sequence(target oid, out value bigint, out is_called boolean) language plpgsql
 set search_path = pg_catalog, pg_temp set session_replication_role = replica set lock_timeout = '100ms' as $lock$
@@ -406,7 +425,7 @@ drop function if exists synapsedb.realign_sequences(), synapsedb.align_sequence(
 revoke all on function synapsedb.note_run(oid, integer, bigint, bigint, bigint),
     synapsedb.begin_block(pg_catalog.pg_sequence, integer, bigint, numeric), synapsedb.place_sequence_of(oid, integer),
     synapsedb.own_block_above(pg_catalog.pg_sequence, integer, numeric, numeric), synapsedb.track_sequences(),
-    synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.lock_sequence(oid),
+    synapsedb.execute_sequence_plan(oid, jsonb), synapsedb.execute_sequence_plans(jsonb), synapsedb.lock_sequence(oid),
     synapsedb.has_sequence_values(oid, bigint, bigint, bigint) from public;
 revoke all on procedure synapsedb.look_at_sequences(oid[], text) from public;
 grant execute on function synapsedb.block_length(pg_catalog.pg_sequence, integer) to public;

@@ -103,7 +103,7 @@ impl RowWriter {
             if version.is_none() {
                 ensure_may_remove_seen_row(target, index).await?;
             }
-            let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
+            let conflict = Conflict::displacing(&holder, new);
             let conflict = conflict.detail("by a partial index, an expression or an exclusion");
             let is_own =
                 version.is_some_and(|version| version.origin == target.recent.node.identity.node);

@@ -329,7 +329,8 @@ async fn discard_loser(
     if let Some(winner) = taken {
         record_lost_parent(target, new, winner);
     }
-    let conflict = Conflict::new("unique", "keep_local").remote(new).deleted(taken);
+    let whole = filled(new, &here.as_ref().map(LocalRow::tuple).unwrap_or_default());
+    let conflict = Conflict::new("unique", "keep_local").remote(new).deleted(taken).keeping(whole);
     log_conflict(target, conflict.detail("another row took a unique value later")).await
 }
 

@@ -34,7 +34,7 @@ impl RowWriter {
                 taken = taken.max(Some(version));
                 continue;
             }
-            let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
+            let conflict = Conflict::displacing(&holder, new);
             self.displace(target, &holder, incoming, conflict).await?;
         }
         Ok(taken)
@@ -85,7 +85,7 @@ impl RowWriter {
         }
         ensure_may_remove_seen_row(target, index).await?;
         target.delete_row(&holder.tuple()).await?;
-        let conflict = Conflict::new("unique", "apply_remote").remote(new).local(Some(&holder));
+        let conflict = Conflict::displacing(&holder, new);
         log_conflict(target, conflict.detail("the writer had seen the other row let the value go"))
             .await?;
         Ok(None)

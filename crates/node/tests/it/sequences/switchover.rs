@@ -117,6 +117,87 @@ async fn a_new_primary_finds_an_overrun_in_unindexed_and_distributed_tables() {
     assert_eq!(cluster.node(primary(&cluster).await).rows(&checks.join(";")).await, ["t"; 3]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_repeats_no_value_wherever_it_was_stored() {
+    let cluster = crate::failover::patient_cluster().await;
+    let endpoint = cluster.write_endpoint();
+    let tables =
+        "create sequence invoice as integer; create sequence falling increment -50 cache 20;
+        create sequence ticket maxvalue 30000; create table used (name text, value text)";
+    endpoint.sql(tables).await;
+    cluster.all_show("table used", &[]).await;
+    let draw = |name: &str, count: u32| {
+        format!(
+            "insert into used select '{name}', max(abs(nextval('{name}'))) from generate_series(1, {count})"
+        )
+    };
+    let server = cluster.node(primary(&cluster).await).agent_server().session().await;
+    let session = endpoint.session().await;
+    // A failover cannot skip enough values of a short sequence, so its range is announced before the response.
+    for round in 1..=5 {
+        session.rows(&draw("ticket", 3000)).await.unwrap();
+        let announced = "select max(upto) >= (select max(value::int) from used)
+            from synapsedb.sequence_taken where sequence_name = 'ticket'";
+        let announced = server.rows(announced).await.unwrap();
+        assert!(round < 3 || announced == ["t"], "round {round}");
+    }
+    // The agent checks the other sequences while it cannot see this one.
+    session.rows("begin; create sequence uncommitted").await.unwrap();
+    session.rows(&format!("{}; select pg_sleep(1)", draw("uncommitted", 4_000_000))).await.unwrap();
+    // The lock keeps the agent of the primary from announcing its ranges.
+    server.rows("begin; lock synapsedb.sequence_taken in share mode").await.unwrap();
+    session.rows("commit").await.unwrap();
+    assert_no_repeats_after_failover(&cluster, 2).await;
+
+    cluster.start().await;
+    let server = cluster.node(primary(&cluster).await).agent_server().session().await;
+    server.rows("begin; lock synapsedb.sequence_taken in share mode").await.unwrap();
+    let load = [draw("invoice", 3_000_000), draw("falling", 3_000_000)].join(";");
+    endpoint.sql(&load).await;
+    assert_no_repeats_after_failover(&cluster, 4).await;
+}
+
+async fn assert_no_repeats_after_failover(cluster: &Cluster, sequences: usize) {
+    fail_over(cluster).await;
+    let check = "select abs(nextval(name)) > max(value::bigint) from used
+        where name <> 'ticket' or (select last_value < 30000 from ticket) group by name";
+    let results = cluster.write_endpoint().rows(check).await;
+    assert!(results.len() + 1 >= sequences && results.iter().all(|it| it == "t"), "{results:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_moves_sequences_in_batches_and_exhausts_a_short_one() {
+    let cluster = crate::failover::patient_cluster().await;
+    let endpoint = cluster.write_endpoint();
+    crate::failover::make_primary(&cluster, 1).await;
+    let many = Vec::from_iter((0..200).map(|number| format!("create sequence many_{number}")));
+    endpoint.sql(&format!("{}; create table drawn (id smallserial)", many.join(";"))).await;
+    cluster.all_show("table drawn", &[]).await;
+    while insert(&cluster, "drawn").await < 3 * 16 * 511 + 100 {
+        endpoint.sql("select max(nextval('drawn_id_seq')) from generate_series(1, 300)").await;
+    }
+    let mut last = insert(&cluster, "drawn").await;
+    let error = loop {
+        fail_over(&cluster).await;
+        match endpoint.session().await.rows("select nextval('drawn_id_seq')").await {
+            Ok(rows) => {
+                let value = rows[0].parse().unwrap();
+                assert!(value > std::mem::replace(&mut last, value), "fell to {value}");
+            }
+            Err(error) => break error,
+        }
+        cluster.start().await;
+    };
+    assert_eq!(error.code(), Some(&SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED));
+    let server = cluster.node(primary(&cluster).await).agent_server();
+    let batches = "select count(*) = 200 and count(distinct (pg_xact_commit_timestamp(xmin))) <= 20
+        from synapsedb.sequence_taken where sequence_name like 'many%' and node = (select node from synapsedb.node)";
+    eventually("few transactions have moved them", NOTICED, async || {
+        server.shows(batches, &["t"]).await
+    })
+    .await;
+}
+
 async fn fail_over(cluster: &Cluster) {
     let failed = cluster.node(primary(cluster).await);
     failed.kill_agent();

@@ -201,6 +201,8 @@ impl Graph {
                 sources.entry(name.clone()).or_default().extend(used.filter(|used| used != name));
             }
             ("sequence", Ok(oid)) => effects[insert].insert_item(Item::Sequence(oid)),
+            // A failover cannot skip enough of its values, so its position must be as durable as after `setval()`.
+            ("short sequence", _) => effects[insert].insert(&[Effect::SetsSequence]),
             _ => {}
         }
     }

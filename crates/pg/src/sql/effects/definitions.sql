@@ -1,5 +1,6 @@
 -- The definitions from which SynapseDB derives the effects of statements. Each row has a kind, a name and code:
 --   table, unlogged, sequence         a relation; the code of a sequence is its OID
+--   short sequence                    a sequence has fewer than 2^24 values, and does not cycle
 --   stable, volatile                  a function; the code is its schema
 --   routine                           the source of a routine; other languages appear as an unknown command
 --   call, view, read, write, insert   that use of the object also uses the object in the code
@@ -61,6 +62,9 @@ select case when relkind = 'S' then 'sequence' when relkind = 'v' then 'view' wh
         else 'table' end as kind,
     relname::text as name, case relkind when 'S' then oid::text else '' end collate "C" as code
 from relation
+union all select 'short sequence', relname, '' from relation join pg_sequence on seqrelid = relation.oid
+    where relpersistence = 'p' and not seqcycle
+        and (case when seqincrement > 0 then seqmax else seqmin end - seqstart::numeric) / seqincrement + 1 < 16777216
 union all select distinct case provolatile when 'v' then 'volatile' else 'stable' end, proname, nspname::text
     from pg_proc join pg_namespace n on n.oid = pronamespace
 union all select 'routine', proname, case

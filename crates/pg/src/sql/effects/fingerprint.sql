@@ -15,6 +15,8 @@ from (
     union all select 0, concat(xmin, ctid) from pg_policy
     union all select 0, concat(xmin, ctid) from pg_event_trigger
     union all select inhrelid, concat(xmin, ctid) from pg_inherits
+    union all select seqrelid, concat(seqrelid, ' ', seqstart, ' ', seqincrement, ' ', seqmin, ' ', seqmax, seqcycle)
+        from pg_sequence where seqrelid >= 16384
     union all select adrelid, concat(xmin, ctid) from pg_attrdef
     union all select conrelid, concat(xmin, ctid) from pg_constraint where contype in ('c', 'f')
     union all select oid, concat(oid, relname, relpersistence) from pg_class

@@ -73,7 +73,7 @@ pub enum Effect {
     DrawsAny,
     /// Calls `setval` for a sequence that is known only at run time.
     SetsAnySequence,
-    /// Calls `setval` for any sequence, known or not.
+    /// Calls `setval` for any sequence, known or not, or advances a sequence that has few values.
     SetsSequence,
     /// Changes a role, a database, a tablespace or another object for which no event trigger fires.
     ChangesGlobals,

@@ -1,11 +1,11 @@
-//! `GET /replication/conflicts` and `GET /replication/conflicts/{id}`, and their JSON.
+//! The routes under `/replication/conflicts`, and their JSON.
 
 use std::sync::Arc;
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,7 +14,7 @@ use synapsedb_replica::this_node::ThisNode;
 use synapsedb_verification::api::{failed, limit};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
-use super::list;
+use super::{kept, list};
 
 /// A filter for conflicts.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
@@ -27,6 +27,8 @@ pub struct FilterQuery {
     pub r#type: Option<String>,
     /// Resolved at or after this time, RFC 3339.
     pub since: Option<String>,
+    /// Whether the entry keeps a row that a unique conflict has deleted.
+    pub kept: Option<bool>,
     /// The maximum number of results: 100 by default, and at most 1000.
     pub limit: Option<u32>,
 }
@@ -85,6 +87,49 @@ pub struct ConflictBody {
     pub remote_vector: Option<Value>,
     /// Further details.
     pub detail: Option<String>,
+    /// Whether the entry keeps a row that a unique conflict has deleted.
+    pub kept: bool,
+}
+
+/// Selects the kept rows to export.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeptExportRequest {
+    /// One conflict; all conflicts by default.
+    pub id: Option<i64>,
+    /// The last ID of the previous page.
+    pub after: Option<i64>,
+}
+
+/// A page of kept rows.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct KeptExportBody {
+    /// In the order of their IDs; empty after the last page.
+    pub rows: Vec<KeptRowBody>,
+}
+
+/// A row that a unique conflict has deleted.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct KeptRowBody {
+    /// The ID of the conflict.
+    pub id: i64,
+    /// The row as an `INSERT` statement.
+    pub statement: String,
+}
+
+/// Selects the kept rows to dismiss.
+#[derive(Clone, Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeptDismissRequest {
+    /// The ID of a conflict, or `all`.
+    pub id: String,
+}
+
+/// The result of dismissing kept rows.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct KeptDismissBody {
+    /// The number of rows.
+    pub dismissed: u64,
 }
 
 /// The routes of conflicts.
@@ -92,6 +137,8 @@ pub(crate) fn routes(node: Arc<ThisNode>) -> Router {
     Router::new()
         .route("/replication/conflicts", get(conflicts))
         .route("/replication/conflicts/{id}", get(conflict))
+        .route("/replication/conflicts/export", post(export_kept_rows))
+        .route("/replication/conflicts/dismiss", post(dismiss_kept_rows))
         .with_state(node)
 }
 
@@ -137,8 +184,57 @@ async fn conflict(State(node): State<Arc<ThisNode>>, Path(id): Path<i64>) -> Res
     }
 }
 
+/// Returns the rows that unique conflicts have deleted as SQL. This is a POST because it requires the token.
+#[utoipa::path(post, path = "/replication/conflicts/export", tag = "replication", request_body = KeptExportRequest,
+    responses(
+    (status = 200, description = "The next page", body = KeptExportBody),
+    (status = 404, description = "The conflict keeps no row", body = ErrorBody),
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
+async fn export_kept_rows(
+    State(node): State<Arc<ThisNode>>,
+    Json(KeptExportRequest { id, after }): Json<KeptExportRequest>,
+) -> Response {
+    match (kept::export(&node, id, after.unwrap_or(0)).await, id) {
+        (Ok(rows), Some(id)) if rows.is_empty() && after.is_none() => not_kept(&node, id),
+        (Ok(rows), _) => {
+            let rows = rows.into_iter().map(|(id, statement)| KeptRowBody { id, statement });
+            Json(KeptExportBody { rows: rows.collect() }).into_response()
+        }
+        (Err(error), _) => failed(&error),
+    }
+}
+
+/// Deletes this node's copies of rows that unique conflicts have deleted.
+#[utoipa::path(post, path = "/replication/conflicts/dismiss", tag = "replication", request_body = KeptDismissRequest,
+    responses(
+    (status = 200, description = "The rows are dismissed", body = KeptDismissBody),
+    (status = 404, description = "The conflict keeps no row", body = ErrorBody),
+    (status = 503, description = "The server does not respond", body = ErrorBody)))]
+async fn dismiss_kept_rows(
+    State(node): State<Arc<ThisNode>>,
+    Json(KeptDismissRequest { id }): Json<KeptDismissRequest>,
+) -> Response {
+    let number = id.parse().ok();
+    if number.is_none() && id != "all" {
+        return not_kept(&node, id);
+    }
+    match kept::dismiss(&node, number).await {
+        Ok(0) if number.is_some() => not_kept(&node, id),
+        Ok(dismissed) => Json(KeptDismissBody { dismissed }).into_response(),
+        Err(error) => failed(&error),
+    }
+}
+
+fn not_kept(node: &ThisNode, id: impl std::fmt::Display) -> Response {
+    let message = format!(
+        "conflict {id} of node {} keeps no row; nothing was changed. `synapsedb conflicts ls --kept` lists the IDs",
+        node.identity.node
+    );
+    ErrorBody::new("not_found", message).with(StatusCode::NOT_FOUND)
+}
+
 #[derive(OpenApi)]
-#[openapi(paths(conflicts, conflict))]
+#[openapi(paths(conflicts, conflict, export_kept_rows, dismiss_kept_rows))]
 struct Document;
 
 /// The description of the routes.
