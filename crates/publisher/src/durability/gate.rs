@@ -1,6 +1,7 @@
 //! Decides which positions the publisher reports to its server as flushed and as applied. These reports release the
 //! waiting commits.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,9 @@ use synapsedb_core::database::commits::Positions;
 use synapsedb_core::durability::{
     Class, Facts, Members, PendingCommits, Quorum, QuorumMonitor, reached,
 };
+use synapsedb_core::ids::Epoch;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_replica::terms::TermTracker;
 use synapsedb_spool::Tail;
 
 use super::{Ack, Durability, GateStatus, name};
@@ -22,6 +25,9 @@ const MEMBERS_MAX_AGE: Duration = Duration::from_millis(250);
 /// Owned by the publisher; see the [module](super).
 pub(crate) struct Gate<'a> {
     durability: &'a Durability,
+    terms: &'a TermTracker,
+    /// The commits in brackets that may still be discarded, each with its term.
+    undecided: VecDeque<(Lsn, Epoch)>,
     durable: ClassState,
     visible: ClassState,
     members: Members,
@@ -65,9 +71,16 @@ impl ClassState {
 impl<'a> Gate<'a> {
     /// Creates the gate for a stream that starts at `from`. Commits that are already spooled may still be waiting,
     /// because the server outlives its agent.
-    pub(crate) fn new(durability: &'a Durability, tail: &Tail, from: Lsn) -> Self {
+    pub(crate) fn new(
+        durability: &'a Durability,
+        terms: &'a TermTracker,
+        tail: &Tail,
+        from: Lsn,
+    ) -> Self {
         let mut gate = Self {
             durability,
+            terms,
+            undecided: VecDeque::new(),
             durable: ClassState::new(Class::Quorum, durability),
             visible: ClassState::new(Class::Applied, durability),
             members: durability.members(),
@@ -90,6 +103,26 @@ impl<'a> Gate<'a> {
         self.newest = commit_lsn;
     }
 
+    /// Keeps a commit waiting until it cannot become an orphan. A bracket also encloses direct writes, whose responses
+    /// no router withholds.
+    pub(crate) fn await_term(&mut self, commit_lsn: Lsn, term: Epoch) {
+        self.undecided.push_back((commit_lsn, term));
+    }
+
+    /// The last position before the first commit that still waits for its term.
+    fn decided(&mut self) -> Option<Lsn> {
+        if !self.undecided.is_empty() {
+            self.terms.own_stream_replicated(self.durability.majority_position());
+        }
+        loop {
+            let (lsn, term) = *self.undecided.front()?;
+            if !self.terms.may_release(term, lsn) {
+                return Some(Lsn(lsn.0 - 1));
+            }
+            self.undecided.pop_front();
+        }
+    }
+
     /// The positions that may be reported once the local spool is durable up to `own`. They never decrease.
     pub(crate) fn positions(&mut self, own: Lsn) -> Positions {
         if self.members_read.elapsed() > MEMBERS_MAX_AGE {
@@ -100,7 +133,10 @@ impl<'a> Gate<'a> {
         let needed = self.members.needed;
         let facts = Facts { connected, needed, on_lost: self.members.on_lost, waiting_ms: None };
         let now_ms = self.durability.now_ms();
-        let through = |of: fn(&Ack) -> Lsn| reached(acks.iter().map(of), needed);
+        let decided = self.decided();
+        let through = |of: fn(&Ack) -> Lsn| {
+            reached(acks.iter().map(of), needed).into_iter().chain(decided).min()
+        };
         self.durable.look(self.durability, through(|ack| ack.durable), facts, now_ms);
         self.visible.look(self.durability, through(|ack| ack.visible), facts, now_ms);
 

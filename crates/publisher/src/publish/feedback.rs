@@ -23,7 +23,7 @@ pub(super) struct Feedback<'a> {
     /// The end of the WAL that is durable in the local spool.
     durable: Lsn,
     /// Decides how much of that WAL may be reported.
-    gate: Gate<'a>,
+    pub(super) gate: Gate<'a>,
     pub(super) detector: Option<DatabaseDetector<'a>>,
     reported: Positions,
     /// Where the stream began. The slot must not move back from there.

@@ -286,7 +286,7 @@ impl<'a> Publisher<'a> {
         expected: Option<CommitFingerprint>,
     ) -> Result<Self> {
         let tail = writer.tail();
-        let gate = Gate::new(durability, &tail, from);
+        let gate = Gate::new(durability, &recent.terms, &tail, from);
         let spool_dir =
             recent.spools.path(recent.node.identity.node, recent.node.identity.incarnation);
         Ok(Self {

@@ -32,6 +32,9 @@ impl Publisher<'_> {
             }
             (false, _) => Acknowledgment::Possible,
         };
+        if awaits_majority && !self.endpoint.is_marked() {
+            self.feedback.gate.await_term(self.begun.0, term.id);
+        }
         self.marks.iter_mut().for_each(|mark| mark.term = Some(term.id));
         self.spool(&Marker::Stamp(term.id, acknowledgment).encode())
     }

@@ -109,6 +109,13 @@ impl Scan {
         later.filter(|(_, orphan)| !self.finished.contains_key(&orphan.term))
     }
 
+    /// Whether a transaction beyond the end of `term` has been examined, and the node contains no orphan.
+    pub(super) fn has_cleared(&self, term: Epoch, lsn: Lsn) -> bool {
+        self.ends.contains_key(&term)
+            && (lsn <= self.position || self.closed.contains(&term))
+            && self.unreverted().next().is_none()
+    }
+
     /// Whether the node contained an orphan when its stream ended at `position`.
     pub(super) fn had_unreverted_at(&self, position: Lsn) -> bool {
         let last = self.orphans.range(..=position).next_back();

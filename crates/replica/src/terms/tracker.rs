@@ -275,6 +275,20 @@ impl TermTracker {
         Ok(scan)
     }
 
+    /// Whether this node's own commit may be acknowledged once a quorum has it. An orphan waits for the revert, which
+    /// terminates its session.
+    pub fn may_release(&self, term: Epoch, lsn: Lsn) -> bool {
+        let (confirmed, own) = (self.confirmed(term), &self.node.identity);
+        match self.node.raft.state().terms.place(term, lsn, confirmed) {
+            Placement::Within => true,
+            Placement::Undecided => false,
+            Placement::Beyond => {
+                let scan = self.scans.lock().get(&(own.node, own.incarnation)).cloned();
+                scan.is_some_and(|scan| scan.try_lock().is_ok_and(|it| it.has_cleared(term, lsn)))
+            }
+        }
+    }
+
     /// Whether the spools must be kept complete, because orphans may still have to be replayed or reverted.
     pub fn retains_spools(&self) -> bool {
         let (state, own) = (self.node.raft.state(), &self.node.identity);

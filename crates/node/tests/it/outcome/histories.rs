@@ -114,6 +114,24 @@ async fn a_payment_that_is_repeated_after_a_failover_exists_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_direct_commit_during_a_procedure_is_not_acknowledged_if_it_is_discarded() {
+    let bank = bank().await;
+    let old = bank.stall_primary().await;
+    let mut routed = login(&bank.endpoint(bank.others(old.node)[0]), "call").await;
+    let settings = [("application_name", "direct"), ("synchronous_commit", "on")];
+    let (mut direct, _) = Wire::login(old.node.server(), &settings).await;
+    routed.send(&q("call pay()").into_bytes()).await;
+    await_waiting(old.node, 1).await;
+    direct.send(&q(PAY).into_bytes()).await;
+    await_waiting(old.node, 2).await;
+    bank.replace(&old).await;
+    bank.restart(&old, &["discarded"; 2]).await;
+    let response = direct.answer(1).await;
+    assert!(!response.iter().any(|line| line.starts_with("C ")), "{response:?}");
+    bank.assert_rows(PAYMENTS, &[] as &[&str]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_has_reached_another_node_succeeds_although_its_node_is_lost() {
     let bank = bank().await;
     let old = bank.primary(bank.node(1)).await;
