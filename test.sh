@@ -87,7 +87,7 @@ POSTGRESQL_18_SECONDS=600
 HANG_SECONDS=2400
 
 # The cluster tests that run in addition to CORE_TESTS under any time limit: released data and the generators' seeds.
-REQUIRED_TESTS='^released::|^differential::|::random::'
+REQUIRED_TESTS='^released::|^differential::|^history::|::random::'
 
 # The unit tests that run only with --all, because they are too slow in an unoptimized build: the test programs
 # in this directory, and the tests whose names contain these strings.

@@ -54,6 +54,7 @@ mod globals;
 mod gossip;
 mod groups;
 mod guide;
+mod history;
 mod http;
 mod idle;
 mod import;
