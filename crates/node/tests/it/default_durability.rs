@@ -188,3 +188,24 @@ async fn a_single_node_does_not_wait_for_its_agent_until_another_node_joins() {
     cluster.forget(2);
     shows(cluster.node(1).server(), STANDBY, &[""]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_removed_acknowledges_only_commits_that_the_others_keep() {
+    let mut cluster = cluster(3).await;
+    let session = cluster.node(3).session().await;
+    let writer = tokio::spawn(async move {
+        let mut acknowledged = 0;
+        while session.rows(&format!("insert into payment values ({acknowledged})")).await.is_ok() {
+            acknowledged += 1;
+        }
+        acknowledged
+    });
+    shows(cluster.node(1).server(), "select count(*) > 0 from payment", &["t"]).await;
+    cluster.command(&["node", "part", "3", "--timeout", "120"]);
+    let acknowledged: u32 = writer.await.unwrap();
+    cluster.forget(3);
+    let kept = format!("select count(*) from payment where id < {acknowledged}");
+    for node in cluster.nodes() {
+        shows(node.server(), &kept, &[&acknowledged.to_string()]).await;
+    }
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use synapsedb_cluster::postgres::prepared;
 use synapsedb_cluster::raft;
+use synapsedb_core::durability::Class;
 use synapsedb_core::ids::{Incarnation, NodeId};
 use synapsedb_core::state::{ClusterState, MemberStatus};
 use synapsedb_pg::client::Client;
@@ -62,6 +63,10 @@ pub(crate) async fn make_standalone(this: &ThisNode) {
 
 async fn remove_cluster_settings(this: &ThisNode) -> Result<()> {
     let client = this.sql("part").await?;
+    if this.config.durability.class > Class::Local {
+        // Once the wait is lifted, these sessions would have commits acknowledged that no member receives.
+        client.batch_execute(include_str!("sql/end_client_sessions.sql")).await?;
+    }
     settings::lift(&client).await?;
     // No decision reaches this server any more. The other nodes finish these transactions without it.
     prepared::roll_back_global(&this.postgres.local()).await?;
