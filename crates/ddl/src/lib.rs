@@ -188,10 +188,8 @@ impl SentTexts {
             ddl.query = granted;
         }
         if ddl.settings.is_some() {
-            if let Some(bound) = bound {
-                ddl.query = sql::with_bound(&ddl.query, &bound);
-            }
-            ddl.query = sql::with_defaults(&ddl.query, &captured.computed);
+            let query = bound.map(|bound| sql::with_bound(&ddl.query, &bound));
+            ddl.query = sql::with_defaults(&query.unwrap_or(ddl.query), &captured.computed);
             ddl.query = sql::with_clock_values(&ddl.query, &captured.clock);
             if let Some(login) = captured.login {
                 ddl.query = sql::with_session_user(&ddl.query, &ddl.tag, &login);
@@ -205,8 +203,7 @@ impl SentTexts {
         if ddl.tag == "CREATE TABLE" {
             // The statement has created the table here, so a peer that has one already must compare the two.
             ddl.query = sql::without_if_not_exists(&ddl.query);
-        }
-        if ddl.tag.starts_with("DROP ") {
+        } else if ddl.tag.starts_with("DROP ") {
             // An object that a DROP names may be missing, because it may have been created on one node only.
             ddl.query = sql::dropping_what_exists(&ddl.query);
         }

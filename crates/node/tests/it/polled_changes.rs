@@ -63,8 +63,10 @@ async fn commands_that_are_read_from_a_table_are_published_before_the_response()
             for next in table command loop execute next; end loop; return 1; end $$;
         create procedure run_and_commit() language plpgsql as $$ begin perform run(); commit; end $$";
     endpoint.sql(setup).await;
-    let deferred = "create function later() returns trigger language plpgsql as $$ begin perform run(); return null; end $$;
-        create constraint trigger later after insert on queued initially deferred for each row execute function later()";
+    let deferred = "create function later() returns trigger language plpgsql
+            as $$ begin perform run(); return null; end $$;
+        create constraint trigger later after insert on queued initially deferred
+            for each row execute function later()";
     let extended = x([parse("", "select run()"), bind("", &[]), execute("", 0), sync()]);
     let observer = primary.agent_server().session().await;
     for (number, requests) in (1_i64..).zip([
@@ -84,7 +86,8 @@ async fn commands_that_are_read_from_a_table_are_published_before_the_response()
             let response = request.on(&mut wire).await;
             assert!(!response.iter().any(|it| it.starts_with(['E', 'N'])), "{response:?}");
         }
-        let published = "select (select max(upto) / 10000000 from synapsedb.sequence_taken where sequence_name = 'ticket'),
+        let published = "select
+            (select max(upto) / 10000000 from synapsedb.sequence_taken where sequence_name = 'ticket'),
             (select count(*) from synapsedb.global_object where name ~ '^stored_')";
         assert_eq!(observer.rows(published).await.unwrap(), [format!("{number}|{number}")]);
     }

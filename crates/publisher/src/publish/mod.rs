@@ -34,6 +34,7 @@ use synapsedb_core::durability::Class;
 use synapsedb_core::guard::CommitFingerprint;
 use synapsedb_core::ids::NodeId;
 use synapsedb_core::lsn::Lsn;
+use synapsedb_core::outcome::CommitDurability;
 use synapsedb_core::version::VersionVector;
 use synapsedb_pg::pgoutput::{self, Message};
 use synapsedb_pg::replication::{Event, Stream};
@@ -286,9 +287,16 @@ impl<'a> Publisher<'a> {
         expected: Option<CommitFingerprint>,
     ) -> Result<Self> {
         let tail = writer.tail();
-        let gate = Gate::new(durability, &recent.terms, &tail, from);
+        let mut gate = Gate::new(durability, &recent.terms, &tail, from);
         let spool_dir =
             recent.spools.path(recent.node.identity.node, recent.node.identity.incarnation);
+        let endpoint = EndpointMarks::load(&spool_dir.join("brackets"))?;
+        let (state, own) = (recent.node.raft.state(), &recent.node.identity);
+        if let Some(term) = state.terms.latest_of(own.node, own.incarnation)
+            && endpoint.ranges.class_at(tail.commit_lsn) == Some(CommitDurability::Members)
+        {
+            gate.await_term(tail.commit_lsn, term.id);
+        }
         Ok(Self {
             recent,
             durability,
@@ -311,7 +319,7 @@ impl<'a> Publisher<'a> {
             is_probe: false,
             is_paused: false,
             marks: Vec::new(),
-            endpoint: EndpointMarks::load(&spool_dir.join("brackets"))?,
+            endpoint,
             settings: SettingsMessages::default(),
             rechecks: Vec::new(),
             ddl_texts: SentTexts::default(),

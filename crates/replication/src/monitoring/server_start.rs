@@ -22,7 +22,7 @@ use super::Subsystems;
 const SERVICE: &str = "replication.confirm_start";
 /// How long one call waits. The router then checks whether the node is still the primary.
 const TIMEOUT: Duration = Duration::from_millis(200);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The latest known start of the server, and the runtime of its queries, since callers may run on other event loops.
 pub(crate) struct ServerStart {
@@ -49,7 +49,7 @@ impl ServerStart {
 /// Responds to the routers of the other members.
 pub(crate) fn serve(parts: &Arc<Subsystems>) {
     parts.recent.node.peers.serve_json(SERVICE, parts, async |parts, _, start: String| {
-        Ok(confirm_locally(&parts, Some(&start)).await)
+        Ok(confirm_locally(&parts, &start).await)
     });
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn confirm(parts: &Arc<Subsystems>, node: NodeId, start: String
     let this_node = &parts.recent.node;
     if node == this_node.identity.node {
         let shared = Arc::clone(parts);
-        let confirmed = async move { confirm_locally(&shared, Some(&start)).await };
+        let confirmed = async move { confirm_locally(&shared, &start).await };
         return parts.server_start.runtime.spawn(confirmed).await.unwrap_or(false);
     }
     this_node.peers.call_json(node, SERVICE, &start, 2 * TIMEOUT).await.unwrap_or_else(|error| {
@@ -69,18 +69,15 @@ pub(super) async fn confirm(parts: &Arc<Subsystems>, node: NodeId, start: String
 
 /// Confirms the current start while the publisher connects, so that no client waits for it after a later takeover.
 pub(crate) async fn confirm_in_advance(parts: &Subsystems) -> Infallible {
-    while !confirm_locally(parts, None).await {
+    while let Err(error) = wait_for_majority(parts, None).await {
+        tracing::debug!("could not confirm the commits before the server's start: {error:#}");
         sleep(TIMEOUT).await;
     }
     std::future::pending().await
 }
 
-async fn confirm_locally(parts: &Subsystems, start: Option<&str>) -> bool {
-    let confirmed = timeout(TIMEOUT, wait_for_majority(parts, start)).await;
-    if let Ok(Err(error)) = &confirmed {
-        tracing::debug!("could not confirm the commits before the server's start: {error:#}");
-    }
-    matches!(confirmed, Ok(Ok(())))
+async fn confirm_locally(parts: &Subsystems, start: &str) -> bool {
+    matches!(timeout(TIMEOUT, wait_for_majority(parts, Some(start))).await, Ok(Ok(())))
 }
 
 /// A later start implies the `wanted` one, whose sessions have ended. Cancel safe.

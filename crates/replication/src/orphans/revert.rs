@@ -15,7 +15,7 @@ use synapsedb_pg::client::Client;
 use synapsedb_pg::quote;
 use synapsedb_replica::recent::RecentWrites;
 use synapsedb_replica::terms::OwnState;
-use synapsedb_replica::terms::marker::{self, Marker, REVERT_ORIGIN};
+use synapsedb_replica::terms::marker::{self, Acknowledgment, Marker, REVERT_ORIGIN};
 use synapsedb_replica::terms::stranded;
 use synapsedb_replica::this_node::clock::sql_time;
 use synapsedb_replica::this_node::origin;
@@ -62,6 +62,11 @@ pub(crate) async fn run(recent: &RecentWrites, replication: &Handle) -> Result<(
         let (orphans, unclosed) = (scan.unreverted().collect::<Vec<_>>(), scan.unclosed());
         drop(scan);
         let gids = stranded.check(recent, &unclosed, !orphans.is_empty()).await?;
+        if orphans.iter().any(|(_, orphan)| orphan.acknowledgment == Acknowledgment::Unexpected) {
+            // The publisher does not release these commits, and apply workers wait until they are visible.
+            let client = recent.node.shared_sql().await?;
+            client.execute(include_str!("sql/terminate_commits.sql"), &[]).await?;
+        }
         if orphans.iter().any(|(_, orphan)| orphan.has_ddl) {
             reverter.report(orphans.len(), "DDL cannot be reverted, so the node needs a reseed");
             sleep(RETRY_PAUSE).await;

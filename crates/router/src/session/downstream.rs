@@ -124,11 +124,7 @@ impl ResponseForwarder<'_> {
             if tag == backend::READY_FOR_QUERY {
                 self.precede_ready(&mut splice, at);
             }
-            let action = self.process(server, tag, &message[HEADER_BYTES..]);
-            let action = if is_dropped { Action::Drop } else { action };
-            if !matches!(action, Action::Drop) {
-                self.commit.requests.note_response(tag);
-            }
+            let action = self.respond(server, tag, &message[HEADER_BYTES..], is_dropped);
             match (action, self.commit.wrapper.withholds(tag)) {
                 (Action::Pass, None) => {}
                 (Action::Drop, _) => splice.drop(at, at + whole),
@@ -168,6 +164,22 @@ impl ResponseForwarder<'_> {
                 self.inject(server, &messages[taken.used..]);
             }
         }
+    }
+
+    /// Processes a whole message, and records whether the client receives it.
+    fn respond(
+        &mut self,
+        server: &mut Connection,
+        tag: u8,
+        body: &[u8],
+        is_dropped: bool,
+    ) -> Action {
+        let action = self.process(server, tag, body);
+        if is_dropped || matches!(action, Action::Drop) {
+            return Action::Drop;
+        }
+        self.commit.requests.note_response(tag);
+        action
     }
 
     fn process(&mut self, server: &mut Connection, tag: u8, body: &[u8]) -> Action {

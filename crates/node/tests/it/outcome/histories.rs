@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use synapsedb_dev::client::Server;
-use synapsedb_dev::{Node, eventually};
+use synapsedb_dev::{Cluster, Node, eventually};
 
 use super::{kill, set_standby};
 use crate::orphans::bank::{Bank, waiting_session};
@@ -67,6 +67,15 @@ async fn bank() -> Bank {
     bank.endpoint(bank.node(1)).sql(SCHEMA).await;
     bank.all_show(PAYMENTS, &[]).await;
     bank
+}
+
+async fn cluster_with_one_connection() -> Cluster {
+    let cluster = binary().lay_out(1);
+    cluster.node(1).configure("router.workers", 1);
+    cluster.node(1).configure("router.pool_size", 1);
+    cluster.start().await;
+    cluster.write_endpoint().sql(SCHEMA).await;
+    cluster
 }
 
 async fn await_waiting(node: &Node, count: usize) {
@@ -221,12 +230,8 @@ async fn a_restarted_server_shows_an_unconfirmed_commit_only_once_a_majority_has
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pipelined_transaction_never_commits_in_part() {
-    let cluster = binary().lay_out(1);
-    cluster.node(1).configure("router.workers", 1);
-    cluster.node(1).configure("router.pool_size", 1);
-    cluster.start().await;
+    let cluster = cluster_with_one_connection().await;
     let (node, endpoint) = (cluster.node(1), cluster.write_endpoint());
-    endpoint.sql(SCHEMA).await;
     let slow = "insert into payment select 'slow' from pg_sleep(600)";
     let grouped = |groups: &[&[&str]]| {
         let request = |texts: &&[&str]| {
@@ -257,22 +262,27 @@ async fn a_pipelined_transaction_never_commits_in_part() {
             assert!(node.rows(PAYMENTS).await.is_empty(), "{at}: {response:?}");
         }
     }
-    // The pool refuses BEGIN, and has a connection for the statements after it.
-    for begin in
-        [q("begin"), batch(&["begin"]), batch(&["begin", PAY]), q(&format!("begin; {PAY}"))]
-    {
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_statement_commits_after_a_refused_begin() {
+    let cluster = cluster_with_one_connection().await;
+    let (node, endpoint) = (cluster.node(1), cluster.write_endpoint());
+    // The pool has a connection for the statements after the BEGIN.
+    for (begin, is_alone) in [
+        (q("begin"), true),
+        (batch(&["begin"]), true),
+        (batch(&["begin", PAY]), false),
+        (q(&format!("begin; {PAY}")), false),
+    ] {
         let (mut wire, _) = Wire::login(&endpoint, &[("statement_timeout", "200")]).await;
         let mut holder = login(&endpoint, "holder").await;
         holder.query("begin; select 1").await;
         let response = begin.on(&mut wire).await;
-        assert_eq!(
-            (sqlstates(&response), response.last().unwrap().as_str()),
-            (vec!["57014"], "Z E")
-        );
+        assert_eq!((sqlstates(&response), wire.status), (vec!["57014"], b'E'));
         holder.query("rollback").await;
         let response = pipeline(&[PAY, "commit"]).on(&mut wire).await;
-        assert_eq!(sqlstates(&response), ["25P02"]);
-        assert_eq!(response[response.len() - 2..], ["C ROLLBACK", "Z I"]);
+        assert_eq!(sqlstates(&response), [if is_alone { "08006" } else { "25P02" }]);
         assert!(node.rows(PAYMENTS).await.is_empty());
     }
     // A client can repeat a BEGIN that was refused, and a whole transaction.
@@ -281,6 +291,8 @@ async fn a_pipelined_transaction_never_commits_in_part() {
     holder.query("begin; select 1").await;
     assert_eq!(wire.query(&format!("begin; {PAY}; commit")).await.last().unwrap(), "Z I");
     assert_eq!(batch(&["begin", PAY, "commit"]).on(&mut wire).await.last().unwrap(), "Z I");
+    let response = pipeline(&["begin", PAY, "commit"]).on(&mut wire).await;
+    assert_eq!((sqlstates(&response), wire.status), (vec!["57014", "25P02"], b'I'));
     assert_eq!(wire.query("begin").await.last().unwrap(), "Z E");
     holder.query("rollback").await;
     eventually("BEGIN succeeds", NOTICED, async || {

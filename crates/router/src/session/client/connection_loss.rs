@@ -110,6 +110,7 @@ impl ClientStream {
             }
             CommitStatus::Committed(_) | CommitStatus::Aborted | CommitStatus::Unknown => None,
         };
+        self.unsent.extend_from_slice(lost.requests.held_preparations());
         // The client has received an error for its last request.
         let mut has_error = false;
         for (at, Response { fate, is_in_block }) in responses.iter().copied().enumerate() {
@@ -129,6 +130,10 @@ impl ClientStream {
             } else if is_in_block && !has_error {
                 self.responder.fail_next(failure);
             }
+        }
+        let is_alone = lost.status == b'I' && lost.cycles == 1 && !self.inbox.is_batch_open();
+        if is_alone && lost.requests.has_one_statement && responses[0].is_in_block == Some(true) {
+            self.responder.note_failed_begin(!self.inbox.is_empty());
         }
         self.inbox.discard_rest();
         self.inbox.set_batch_open(false);

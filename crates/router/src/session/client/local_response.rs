@@ -5,7 +5,7 @@ use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::input_buffer::InputBuffer;
-use super::skipped_block::{SkippedBlock, starts_with_begin};
+use super::skipped_block::{SkippedBlock, first_statement};
 use crate::metrics::EndedBy;
 use crate::servers::session_entry::Termination;
 use crate::session::statements::SessionStatements;
@@ -25,8 +25,15 @@ pub(crate) struct LocalResponder {
     skipping: bool,
     /// The skipped messages, if the client was not in a transaction block before them.
     skipped: Option<SkippedBlock>,
-    /// The failed transaction consists of its BEGIN alone, which the client can therefore repeat.
-    may_begin_again: bool,
+    /// Set while the failed transaction consists of its BEGIN alone.
+    failed_begin: Option<FailedBegin>,
+}
+
+/// A BEGIN that has failed. Some drivers send no ROLLBACK after it, so the client can also repeat the BEGIN.
+#[derive(Clone, Copy, Debug)]
+struct FailedBegin {
+    /// The next request had arrived before the error was sent.
+    is_pipelined: bool,
 }
 
 impl LocalResponder {
@@ -44,6 +51,11 @@ impl LocalResponder {
     /// Records whether the client is in a transaction that was lost.
     pub(super) fn set_aborted(&mut self, is_aborted: bool) {
         self.aborted = if is_aborted { AbortState::Yes } else { AbortState::No };
+    }
+
+    /// Records that the lost transaction consists of its BEGIN alone.
+    pub(super) fn note_failed_begin(&mut self, is_pipelined: bool) {
+        self.failed_begin = Some(FailedBegin { is_pipelined });
     }
 
     /// Records that the client's transaction was lost.
@@ -90,7 +102,7 @@ impl LocalResponder {
                         out.extend_from_slice(&failure.error());
                     }
                     self.skipping = false;
-                    self.end_request(out)?;
+                    self.end_request(inbox.len() > whole, out)?;
                 }
                 // Flush, and the remaining messages of a failed COPY.
                 b'H' | b'd' | b'c' | b'f' => {}
@@ -103,12 +115,7 @@ impl LocalResponder {
                     }
                 }
                 _ if !is_there => return Ok(false),
-                _ if std::mem::take(&mut self.may_begin_again)
-                    && starts_with_begin(tag, head, statements) =>
-                {
-                    self.aborted = AbortState::No;
-                    return Ok(true);
-                }
+                _ if self.begins_again(tag, head, statements)? => return Ok(true),
                 _ if self.aborted != AbortState::No => {
                     let body = inbox.get(HEADER_BYTES..whole).unwrap_or_default();
                     let is_canceled =
@@ -127,7 +134,7 @@ impl LocalResponder {
                         skipped.note(tag, head, head.len() == length, statements);
                         self.skipping = !matches!(tag, b'Q' | b'F');
                         if !self.skipping {
-                            self.end_request(out)?;
+                            self.end_request(inbox.len() > whole, out)?;
                         }
                     }
                     None => return Ok(true),
@@ -143,12 +150,42 @@ impl LocalResponder {
         out.extend_from_slice(&[b'Z', 0, 0, 0, 5, status]);
     }
 
+    /// Takes a message, and returns whether it repeats a BEGIN that has failed.
+    ///
+    /// # Errors
+    /// The message is another statement, and it is unknown whether the client sent it for the failed block or after it
+    /// had given that up. In the second case, the client would never send a ROLLBACK.
+    fn begins_again(
+        &mut self,
+        tag: u8,
+        head: &[u8],
+        known: &SessionStatements,
+    ) -> Result<bool, Termination> {
+        let Some(FailedBegin { is_pipelined }) = self.failed_begin.take_if(|_| tag != b'C') else {
+            return Ok(false);
+        };
+        let traits = first_statement(tag, head, known);
+        if traits.has(Flags::END) || !traits.has(Flags::BEGIN) && is_pipelined {
+            return Ok(false);
+        }
+        if !traits.has(Flags::BEGIN) {
+            let failure = Failure::new(
+                "08006",
+                "terminating connection because a statement follows a BEGIN that has failed",
+                "The statement was not executed. Reconnect, and send ROLLBACK or BEGIN after such an error.",
+            );
+            return Err(Termination::telling(EndedBy::Server, &failure));
+        }
+        self.aborted = AbortState::No;
+        Ok(true)
+    }
+
     /// Sends ReadyForQuery. If a failed request would have left a transaction block open, the block counts as failed,
     /// so that the statements that the client has already sent for it do not commit individually.
     ///
     /// # Errors
     /// The effect of the request is unknown, so the session must end.
-    fn end_request(&mut self, out: &mut Vec<u8>) -> Result<(), Termination> {
+    fn end_request(&mut self, is_pipelined: bool, out: &mut Vec<u8>) -> Result<(), Termination> {
         if let Some(skipped) = self.skipped.take() {
             let Some(is_in_block) = is_in_block_after(Some(false), skipped.block) else {
                 let failure = Failure::new(
@@ -159,7 +196,7 @@ impl LocalResponder {
                 return Err(Termination::telling(EndedBy::Server, &failure));
             };
             self.set_aborted(is_in_block);
-            self.may_begin_again = skipped.is_only_begin();
+            self.failed_begin = skipped.is_only_begin().then_some(FailedBegin { is_pipelined });
         }
         self.ready(out);
         Ok(())

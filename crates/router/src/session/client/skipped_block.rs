@@ -69,8 +69,8 @@ impl SkippedBlock {
     }
 }
 
-/// Whether a Query, a Parse or a Bind starts with a statement that begins a transaction block.
-pub(super) fn starts_with_begin(tag: u8, head: &[u8], known: &SessionStatements) -> bool {
+/// The traits of the first statement of a Query, a Parse or a Bind.
+pub(super) fn first_statement(tag: u8, head: &[u8], known: &SessionStatements) -> Flags {
     let text = match tag {
         b'Q' => Some(statements::text(head)),
         b'P' => split_text(head).map(|(_, rest)| statements::text(rest)),
@@ -78,6 +78,5 @@ pub(super) fn starts_with_begin(tag: u8, head: &[u8], known: &SessionStatements)
         _ => None,
     };
     let first = text.and_then(|text| synapsedb_pg::sql::commits::texts(text).next());
-    let traits = first.map(|first| Traits::of(first).flags).unwrap_or_default();
-    traits.has(Flags::BEGIN) && !traits.has(Flags::END)
+    first.map(|first| Traits::of(first).flags).unwrap_or_default()
 }

@@ -18,6 +18,8 @@ pub(crate) struct RequestEnd {
     is_in_block: bool,
     /// Statements of the extended protocol have run since the last transaction ended.
     has_executed: bool,
+    /// The number of Execute messages since the last Sync.
+    executes: u32,
 }
 
 /// The effect of a statement, or of the last transaction control statement of a query string, with these traits.
@@ -62,7 +64,10 @@ impl Forwarder<'_, '_> {
         RequestEnd {
             at: self.at,
             is_in_block: self.is_in_block() == Some(true),
-            has_executed: self.commit.marking.has_executed(),
+            // The server ignores a Sync during COPY.
+            has_executed: self.commit.marking.has_executed()
+                && !self.commit.marking.batch.copies_in,
+            executes: self.commit.requests.executes(),
         }
     }
 
@@ -72,6 +77,12 @@ impl Forwarder<'_, '_> {
             b'S' => (None, before.has_executed && !before.is_in_block),
             b'Q' => self.effect_of_query(length, before),
             _ => (None, !before.is_in_block),
+        };
+        self.commit.requests.has_one_statement = match tag {
+            b'S' => before.executes == 1,
+            _ => {
+                before.executes == 0 && !self.settings.effects.current().traits.has(Flags::SEVERAL)
+            }
         };
         if let Some(block) = block {
             self.commit.requests.sent.note_block(block);

@@ -19,6 +19,8 @@ use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
 use crate::session::statements::shared::{Statement, StatementInfo, Statements};
+use crate::wire::messages::HEADER_BYTES;
+use crate::wire::request::messages_of;
 
 /// The response to a write is withheld until the commit, up to this many bytes.
 const HELD_BYTES_MAX: usize = 16 * 1024;
@@ -227,7 +229,7 @@ pub(crate) struct PendingCommit {
     /// The part of the response that is withheld from the client.
     held: Vec<u8>,
     /// Whether the response to a write is still being withheld.
-    is_holding: bool,
+    pub(super) is_holding: bool,
     /// The number of ReadyForQuery messages that precede this request's ReadyForQuery.
     ahead: usize,
 }
@@ -278,7 +280,7 @@ impl PendingCommit {
     }
 
     /// The rest of the response up to ReadyForQuery if the commit took effect; `None` if it is unknown.
-    fn rest(self, progress: Progress, wrapped: Option<Vec<u8>>) -> Option<Vec<u8>> {
+    fn rest(&mut self, progress: Progress, wrapped: Option<Vec<u8>>) -> Option<Vec<u8>> {
         if self.ahead > 0 || progress.has_failed || !self.is_all {
             return None;
         }
@@ -286,7 +288,8 @@ impl PendingCommit {
             CommitKind::CommitByQuery { .. } => (vec![COMMITTED], 0),
             CommitKind::Commit { .. } => (self.batch?.committed()?, self.batch?.executes - 1),
             CommitKind::Write => {
-                return (self.batch?.executes == progress.completed).then_some(self.held);
+                let is_complete = self.batch?.executes == progress.completed;
+                return is_complete.then(|| std::mem::take(&mut self.held));
             }
             CommitKind::Wrapped => return wrapped,
         };
@@ -312,6 +315,8 @@ struct Progress {
 #[derive(Debug, Default)]
 pub(crate) struct RequestTracker {
     pub(crate) sent: Requests,
+    /// The last complete request consists of one statement.
+    pub(crate) has_one_statement: bool,
     /// The session's messages since the last Sync.
     batch: Batch,
     progress: Progress,
@@ -352,9 +357,9 @@ impl RequestTracker {
         }
     }
 
-    /// Whether anything was executed since the last Sync.
-    pub(super) fn has_executed(&self) -> bool {
-        self.batch.executes > 0
+    /// The number of Execute messages since the last Sync.
+    pub(super) fn executes(&self) -> u32 {
+        self.batch.executes
     }
 
     /// Records a forwarded Sync.
@@ -424,8 +429,21 @@ impl RequestTracker {
     /// The rest of the response to the oldest request up to ReadyForQuery, given that the marker has committed.
     /// `wrapped` is the withheld end of the response to a Query in a hidden block.
     pub(crate) fn take_committed_response(&mut self, wrapped: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let pending = self.pending.take().filter(|_| self.sent.is_first_resolvable())?;
+        let pending = self.pending.as_deref_mut().filter(|_| self.sent.is_first_resolvable())?;
         pending.rest(self.progress, wrapped)
+    }
+
+    /// The withheld responses up to the last ParseComplete. They must precede an error, because the statements exist.
+    pub(crate) fn held_preparations(&self) -> &[u8] {
+        let held = self.pending.as_deref().map_or(&[][..], |pending| &pending.held);
+        let (mut at, mut end) = (0, 0);
+        for (tag, body) in messages_of(held) {
+            at += HEADER_BYTES + body.len();
+            if tag == backend::PARSE_COMPLETE {
+                end = at;
+            }
+        }
+        &held[..end]
     }
 
     /// Withholds output that responds to an uncommitted write, and returns whether it did.

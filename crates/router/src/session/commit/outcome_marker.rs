@@ -138,7 +138,7 @@ impl Forwarder<'_, '_> {
         }
         let Some(commits) = self.sync_commits() else { return false };
         let settled = self.server.expected.is_settled();
-        let plain = self.commit.requests.has_executed()
+        let plain = self.commit.requests.executes() > 0
             && (commits || self.settings.traits().has(Flags::WRITES))
             && !self.settings.traits().has(NOT_PLAIN);
         if plain && settled && self.server.status == b'I' && self.may_mark() {
@@ -168,7 +168,7 @@ impl Forwarder<'_, '_> {
         let statement = self.context.worker.markers.statement(&self.context.worker.statements);
         self.query_hidden_changes();
         self.ensure(&statement);
-        let follows_statements = self.commit.requests.has_executed();
+        let follows_statements = self.commit.requests.executes() > 0;
         let id = self.track(kind);
         let out = self.splice.output_at(self.at);
         if kind == CommitKind::Write {
@@ -199,7 +199,9 @@ impl Forwarder<'_, '_> {
         let sent_in = replication.filter(|_| forbids_replay).and_then(|it| it.majority_epoch());
         let is_proof = !self.commit.confirmation.has_deferred_code();
         let ahead = self.server.expected.cycles();
-        let pending = PendingCommit::new(markers.next(), sent_in, kind, is_proof, ahead);
+        let mut pending = PendingCommit::new(markers.next(), sent_in, kind, is_proof, ahead);
+        // Only whole messages can be withheld.
+        pending.is_holding &= self.server.passing == 0;
         let id = pending.id;
         self.commit.requests.mark(markers.keep(pending));
         id

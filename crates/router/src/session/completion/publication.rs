@@ -154,12 +154,17 @@ impl Publication {
         }
     }
 
-    /// Whether the transaction may have changes that its commit alone does not make durable.
-    pub(crate) fn is_pending(&self) -> bool {
+    /// Whether the transaction may have changed a global object, which is replicated even if the commit is discarded.
+    pub(crate) fn may_have_globals(&self) -> bool {
         self.pending.as_ref().is_some_and(|pending| {
-            !pending.changes.is_empty()
+            pending.changes.globals
                 || pending.has_unknown_code && (!pending.is_reported || pending.has_deferred_code)
         })
+    }
+
+    /// Whether the transaction may have set a sequence, which its commit alone does not make durable.
+    pub(crate) fn may_have_sequences(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.changes.has_sequences())
     }
 
     fn pending(&mut self) -> &mut Pending {

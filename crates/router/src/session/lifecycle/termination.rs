@@ -249,11 +249,17 @@ impl Session {
         let Self { context, commit, settings, completion, .. } = self;
         let server = &checkout.server;
         let mut resolution = commit.requests.resolution(context, server);
-        resolution.take_if(|_| completion.publication.is_pending());
+        resolution.take_if(|_| completion.publication.may_have_globals());
+        let has_sequences = completion.publication.may_have_sequences();
         let mut lost = LostConnection::new(context, commit, settings, server);
         self.close_checkout(checkout);
         if let Some(resolution) = resolution {
-            lost.marked = resolution.run(hangs).await;
+            lost.marked = match resolution.run(hangs).await {
+                CommitStatus::Committed(_) if has_sequences => CommitStatus::Unknown,
+                known @ (CommitStatus::Committed(_)
+                | CommitStatus::Aborted
+                | CommitStatus::Unknown) => known,
+            };
         }
         let reading = &mut self.routing.reading;
         if let (CommitStatus::Committed(lsn), Consistency::Session) =
