@@ -259,6 +259,8 @@ impl QuorumMonitor {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
     use crate::ids::Epoch;
     use crate::state::{Addresses, Member};

@@ -157,7 +157,8 @@ fn an_unknown_append_must_not_appear_after_its_node_is_the_primary_again() {
 #[test]
 fn each_isolation_level_forbids_its_own_cycles() {
     // The transactions, the final lists, and the number of levels that permit them.
-    let cases: [(&[&[Operation]], &[Number], usize); 8] = [
+    type Case<'a> = (&'a [&'a [Operation]], &'a [Number], usize);
+    let cases: [Case<'_>; 8] = [
         // Dirty write.
         (&[&[append(101), append(202)], &[append(201), append(102)]], &[101, 102, 201, 202], 0),
         // Reordered appends.
