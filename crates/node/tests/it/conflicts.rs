@@ -729,7 +729,11 @@ async fn a_row_that_a_unique_conflict_deletes_is_kept_whole_until_it_is_dismisse
     let twins = "insert into twins values (1), (2), (3)";
     concurrently(&cluster, &[(1, twins), (2, twins)]).await;
     let log = "select type from synapsedb.conflict order by id";
-    cluster.all_show("select count(*) from twins", &["3"]).await;
+    let kinds = "select distinct type from synapsedb.conflict order by 1";
+    eventually("the other conflicts are logged", NOTICED, async || {
+        cluster.node(1).shows(kinds, &["insert_insert", "unique"]).await
+    })
+    .await;
     for node in cluster.nodes() {
         node.agent_server().sql("update synapsedb.conflict set at = at - interval '1 year'").await;
     }
