@@ -231,7 +231,12 @@ async fn code_with_a_local_effect_gets_one_warning_per_session() {
     .await;
     // lo_creat(-1), as libpq calls it.
     let call = [&957_u32.to_be_bytes()[..], &[0, 0, 0, 1, 0, 0, 0, 2], b"-1", &[0, 0]].concat();
-    counts.push(warnings(&main, x([raw(b'F', &call)])).await);
+    // The agents share the endpoint's port, and each notices the change separately.
+    eventually("a function call gets one warning", NOTICED, async || {
+        let count = warnings(&main, x([raw(b'F', &call)])).await;
+        (count == 1).then_some(()).ok_or_else(|| format!("{count} warnings"))
+    })
+    .await;
     counts.push(warnings(&main, q("select lo_get(oid) from pg_largeobject_metadata")).await);
-    assert_eq!(counts, [1, 1, 0, 0, 0, 1, 0]);
+    assert_eq!(counts, [1, 1, 0, 0, 0, 0]);
 }
