@@ -72,7 +72,7 @@ pub struct Options {
     bin_dir: Option<PathBuf>,
 }
 
-/// Runs the clients and the faults on a cluster with default settings, checks the history, and prints a summary.
+/// Runs the clients and the faults on a cluster, checks the history, and prints a summary.
 ///
 /// # Errors
 /// The history has an anomaly, or the cluster does not recover. The logs and the history are then kept.
