@@ -35,6 +35,7 @@ pub(crate) mod permit;
 pub(crate) mod positions;
 pub(crate) mod quorum_waits;
 pub(crate) mod schema_version;
+pub(crate) mod server_query;
 pub(crate) mod slots;
 pub(crate) mod snapshots;
 pub(crate) mod terminations;

@@ -1,28 +1,34 @@
 //! Determines whether a user has ended a server session, by a timeout or by `pg_terminate_backend`. The server's error
 //! for the latter is the same as for a shutdown and for a termination by an agent.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use synapsedb_pg::client;
-use tokio::time::timeout;
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use synapsedb_pg::{Config, client};
 
 use super::cluster::Cluster;
 use super::positions::away;
+use super::server_query::ServerQuery;
 use crate::servers::connection::Connection;
 use crate::wire::messages::{HEADER_BYTES, error_field};
 
-const SERVICE: &str = "router.is_terminated_by_user";
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Determines whether a user has terminated the session with this process ID and age.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct IsTerminatedByUser(u32, Duration);
 
-/// Serves the lookups of the other agents.
-pub(crate) fn serve(cluster: &Cluster) {
-    if let (Some(peers), Some(local)) = (&cluster.peers, &cluster.local) {
-        let control = Arc::new(local.control.clone());
-        peers.serve_json(SERVICE, &control, |control, _, (pid, age): (u32, Duration)| async move {
-            query(&control, pid, age).await.map_err(|error| format!("{error:#}"))
-        });
+impl ServerQuery for IsTerminatedByUser {
+    const SERVICE: &'static str = "router.is_terminated_by_user";
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Output = bool;
+
+    /// Uses a new connection, which a server refuses during its shutdown.
+    async fn run(self, control: &Config) -> Result<bool> {
+        let (Self(pid, age), started) = (self, Instant::now());
+        let client = client::connect(control).await?;
+        let age_s = (age + started.elapsed()).as_secs_f64();
+        let sql = "select synapsedb.is_terminated_by_user($1, $2)";
+        Ok(client.query_one(sql, &[&pid.cast_signed(), &age_s]).await?.get(0))
     }
 }
 
@@ -32,26 +38,9 @@ pub(crate) async fn is_deliberate(cluster: &Cluster, server: &Connection) -> boo
         // idle_in_transaction_session_timeout and transaction_timeout
         Some("25P03" | "25P04") => true,
         Some("57P01") if away(cluster, server.node()).is_none() => {
-            matches!(timeout(TIMEOUT, query_node(cluster, server)).await, Ok(Ok(true)))
+            let query = IsTerminatedByUser(server.cancel.pid(), server.opened.elapsed());
+            query.on(cluster, server.node()).await == Some(true)
         }
         _ => false,
     }
-}
-
-async fn query_node(cluster: &Cluster, server: &Connection) -> Result<bool> {
-    let (peers, local) = cluster.peers.as_ref().zip(cluster.local.as_ref()).context("no peers")?;
-    let (node, pid, age) = (server.node(), server.cancel.pid(), server.opened.elapsed());
-    match node == cluster.own {
-        true => query(&local.control, pid, age).await,
-        false => peers.call_json(node, SERVICE, &(pid, age), TIMEOUT).await,
-    }
-}
-
-/// Queries the server on a new connection, which a server refuses during its shutdown.
-async fn query(control: &synapsedb_pg::Config, pid: u32, age: Duration) -> Result<bool> {
-    let started = Instant::now();
-    let client = client::connect(control).await?;
-    let age_s = (age + started.elapsed()).as_secs_f64();
-    let sql = "select synapsedb.is_terminated_by_user($1, $2)";
-    Ok(client.query_one(sql, &[&pid.cast_signed(), &age_s]).await?.get(0))
 }
