@@ -27,6 +27,15 @@ pub enum Admission {
     Full(String),
 }
 
+/// A database whose owner, privileges or settings may have changes that no quorum has yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AlteredDatabase {
+    /// Its name.
+    pub name: String,
+    /// The agent cannot connect to it, and so cannot publish the changes on request.
+    pub refuses_connections: bool,
+}
+
 /// The additional databases. The methods may be called from any thread and any executor.
 pub trait DatabaseService: Send + Sync {
     /// The additional database with this name.
@@ -41,8 +50,8 @@ pub trait DatabaseService: Send + Sync {
     /// Waits for a limited time until a new or suspended database on `node` is replicated.
     fn admit(&self, node: NodeId, name: &str) -> BoxFuture<'_, Admission>;
 
-    /// The databases whose owner, privileges or settings on `node` may have changes that no quorum has yet.
-    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<String>>>;
+    /// The databases that have been altered on `node`.
+    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<AlteredDatabase>>>;
 
     /// Closes the agent's sessions on `node` that would make PostgreSQL reject a command of `role`.
     fn prepare(

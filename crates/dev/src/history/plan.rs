@@ -22,7 +22,7 @@ const DOUBTFUL_KEYS_MAX: usize = 16;
 pub(super) enum Form {
     /// One statement that shows its write, or a read
     Autocommit,
-    /// One SELECT that writes through a function, a view or an operator
+    /// One SELECT that writes through a function, a view, an operator or dynamic SQL
     HiddenWrite,
     /// One CALL or DO
     Call,
@@ -54,6 +54,8 @@ pub(super) enum Method {
     Function,
     Operator,
     View,
+    /// Runs a command that the router cannot analyze.
+    Dynamic,
     Call,
     Do,
 }
@@ -98,7 +100,7 @@ impl Form {
 }
 
 impl Method {
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Insert,
         Self::With,
         Self::Trigger,
@@ -106,6 +108,7 @@ impl Method {
         Self::Function,
         Self::Operator,
         Self::View,
+        Self::Dynamic,
         Self::Call,
         Self::Do,
     ];
@@ -124,6 +127,7 @@ impl Method {
                 "select * from history.appender where millions = $1::int / 1000000 \
                  and thousands = $1::int / 1000 % 1000 and units = $1::int % 1000"
             }
+            Self::Dynamic => "select history.run('select history.append(' || $1::int || ')')",
             Self::Call => "call history.call_append($1::int)",
             Self::Do => "do 'begin perform history.append($1); end'",
         }
@@ -189,7 +193,9 @@ impl Plan {
                 &[Method::Insert, Method::With, Method::Trigger, Method::DeferredTrigger],
                 rng,
             ),
-            Form::HiddenWrite => single(&[Method::Function, Method::Operator, Method::View], rng),
+            Form::HiddenWrite => {
+                single(&[Method::Function, Method::Operator, Method::View, Method::Dynamic], rng)
+            }
             Form::Call => single(&[Method::Call, Method::Do], rng),
             Form::ImplicitBatch => body(keys, rng),
             Form::Block | Form::Batch | Form::Pipeline => {

@@ -43,7 +43,7 @@ pub(super) enum Site {
 
 impl Site {
     pub(super) async fn local(binary: &Binary, bin_dir: Option<&Path>) -> Self {
-        let cluster = binary.lay_out(NODES.into());
+        let cluster = binary.clone().with_default_durability().lay_out(NODES.into());
         cluster.separate_write_endpoints();
         if let Some(bin_dir) = bin_dir {
             let configure =

@@ -16,6 +16,7 @@ use super::schedule::Fault;
 
 const EXAMPLES_PER_KIND: usize = 3;
 const TRANSACTIONS_PER_EXAMPLE: usize = 8;
+const INDEFINITE_EXAMPLES: usize = 20;
 
 /// Overlapping faults, from their start until the cluster was healthy again.
 pub(super) struct Episode {
@@ -61,15 +62,20 @@ pub(super) fn print_counts(recording: &Recording, episodes: &[Episode]) {
     let incidents = episodes.iter().flat_map(|episode| &episode.incidents);
     println!("faults: {}", counts(incidents.map(|incident| incident.fault)));
     let (mut routed, mut unrouted) = (Vec::new(), Vec::new());
+    let mut indefinite = Vec::new();
     for (transaction, sample) in history.iter().zip(samples) {
         match interruption(transaction, sample, episodes) {
-            Some(Interruption::Server) => routed.push(transaction.outcome),
+            Some(Interruption::Server) => {
+                routed.push(transaction.outcome);
+                indefinite.extend((!transaction.outcome.is_definite()).then_some(transaction));
+            }
             Some(Interruption::OwnRouter) => unrouted.push(transaction.outcome),
             None => {}
         }
     }
     print_share("interrupted commits with a majority", &routed);
     print_share("  including those whose own router failed", &[routed, unrouted].concat());
+    indefinite.iter().take(INDEFINITE_EXAMPLES).for_each(|it| println!("indefinite: {it}"));
 }
 
 pub(super) fn print_anomalies(

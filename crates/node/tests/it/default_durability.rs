@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::failover::{make_primary, says, tolerate_silence};
-use crate::{NOTICED, binary};
+use crate::{NOTICED, await_rows, binary};
 
 const CLASS: &str = "select synapsedb.session_durability()";
 const STANDBY: &str = "show synchronous_standby_names";
@@ -31,10 +31,6 @@ async fn cluster(nodes: u16) -> Cluster {
 /// The write endpoint of node 1, whose sessions outlive the other agents. The other nodes share the usual port.
 fn own_endpoint(cluster: &Cluster) -> Server {
     Server::new("the write endpoint of node 1", cluster.ports().postgres(9))
-}
-
-async fn shows(server: &Server, sql: &str, expected: &[&str]) {
-    eventually(sql, NOTICED, async || server.shows(sql, expected).await).await;
 }
 
 async fn reports(node: &Node, state: &str) {
@@ -66,7 +62,7 @@ async fn count_waiting(node: &Node, payments: &[JoinHandle<Option<String>>]) -> 
 
 /// One session at the write endpoint, and one directly on node 1.
 async fn log_in(cluster: &Cluster) -> Vec<Session> {
-    shows(&own_endpoint(cluster), "select node from synapsedb.node", &["1"]).await;
+    await_rows(&own_endpoint(cluster), "select node from synapsedb.node", &["1"]).await;
     vec![own_endpoint(cluster).session().await, cluster.node(1).session().await]
 }
 
@@ -79,7 +75,7 @@ async fn every_connection_defaults_to_quorum_and_maintenance_does_not_hang() {
     }
     cluster.write_endpoint().sql("create database shop").await;
     cluster.write_endpoint().in_database("shop").sql("create table item (id int)").await;
-    shows(&node.server().in_database("shop"), "table item", &[]).await;
+    await_rows(&node.server().in_database("shop"), "table item", &[]).await;
     for database in ["synapsedb", "shop", "postgres"] {
         let server = node.agent_server().in_database(database);
         for sql in
@@ -143,7 +139,7 @@ async fn sessions_that_log_in_during_a_reseed_or_a_replacement_lose_no_commit() 
         acknowledged.extend(payment.await.ok().flatten());
     }
     assert_eq!(acknowledged, ["100"]);
-    shows(&cluster.write_endpoint(), PAYMENTS, &["100"]).await;
+    await_rows(&cluster.write_endpoint(), PAYMENTS, &["100"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,13 +160,13 @@ async fn two_nodes_degrade_and_fail_over_with_every_acknowledged_commit() {
     first.kill_postgres();
     let on_second =
         "select count(*) from payment, synapsedb.node where node = 2 having count(*) > 0";
-    shows(&cluster.write_endpoint(), on_second, &["2"]).await;
+    await_rows(&cluster.write_endpoint(), on_second, &["2"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_does_not_wait_for_its_agent_until_another_node_joins() {
     let mut cluster = cluster(1).await;
-    shows(cluster.node(1).server(), STANDBY, &[""]).await;
+    await_rows(cluster.node(1).server(), STANDBY, &[""]).await;
     let (early, late) = (cluster.node(1).session().await, cluster.node(1).session().await);
     cluster.node(1).kill_agent();
     assert!(timeout(NOTICED, pay(early, 1)).await.unwrap().unwrap().is_some());
@@ -186,7 +182,7 @@ async fn a_single_node_does_not_wait_for_its_agent_until_another_node_joins() {
 
     cluster.command(&["node", "part", "2", "--timeout", "120"]);
     cluster.forget(2);
-    shows(cluster.node(1).server(), STANDBY, &[""]).await;
+    await_rows(cluster.node(1).server(), STANDBY, &[""]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,12 +196,12 @@ async fn a_node_that_is_removed_acknowledges_only_commits_that_the_others_keep()
         }
         acknowledged
     });
-    shows(cluster.node(1).server(), "select count(*) > 0 from payment", &["t"]).await;
+    await_rows(cluster.node(1).server(), "select count(*) > 0 from payment", &["t"]).await;
     cluster.command(&["node", "part", "3", "--timeout", "120"]);
     let acknowledged: u32 = writer.await.unwrap();
     cluster.forget(3);
     let kept = format!("select count(*) from payment where id < {acknowledged}");
     for node in cluster.nodes() {
-        shows(node.server(), &kept, &[&acknowledged.to_string()]).await;
+        await_rows(node.server(), &kept, &[&acknowledged.to_string()]).await;
     }
 }

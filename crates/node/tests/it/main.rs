@@ -141,6 +141,11 @@ use synapsedb_dev::{Binary, Cluster, Node, Shared};
 /// How long a change may take to become visible: long enough not to depend on the machine's speed or load.
 const NOTICED: Duration = Duration::from_secs(120);
 
+/// Waits until a query returns exactly these rows.
+async fn await_rows(server: &synapsedb_dev::client::Server, sql: &str, expected: &[&str]) {
+    synapsedb_dev::eventually(sql, NOTICED, async || server.shows(sql, expected).await).await;
+}
+
 static CLUSTER: Shared = Shared::new();
 
 /// The binary of this build.

@@ -113,6 +113,47 @@ async fn changes_in_an_additional_database_survive_a_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_a_database_that_allows_no_connections_gets_a_warning() {
+    let bank = Bank::start(3, |_| {}).await;
+    let endpoint = superuser(&bank, bank.endpoint(bank.node(1))).await;
+    for name in ["closed", "shop"] {
+        endpoint.sql(&format!("create database {name}")).await;
+        endpoint.sql(&format!("alter database {name} set work_mem = '6MB'")).await;
+    }
+    for (sql, is_warned) in [
+        ("alter database closed allow_connections false", false),
+        ("alter database closed connection limit 50", true),
+        ("do $$ begin alter database closed set work_mem = '7MB'; end $$", true),
+        ("alter database shop set work_mem = '7MB'", false),
+        ("alter database closed allow_connections true", false),
+    ] {
+        let text = psql(&endpoint, sql);
+        assert_eq!(text.contains("WARNING"), is_warned, "{sql}: {text}");
+        assert_eq!(text.contains("\"closed\" does not allow connections"), is_warned, "{text}");
+    }
+    bank.all_show("select datconnlimit from pg_database where datname = 'closed'", &["50"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_of_a_short_sequence_with_a_computed_name_are_reserved_before_the_response() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let (endpoint, observer) = (bank.endpoint(primary), primary.agent_server().session().await);
+    let setup =
+        "create sequence ticket maxvalue 1000000; create table names (name) as values ('ticket');
+        create function draw() returns bigint language sql
+            as 'select max(nextval(name)) from names, generate_series(1, 260000)'";
+    endpoint.sql(setup).await;
+    for _ in 0..3 {
+        let drawn = endpoint.value("select draw()").await;
+        let reserved = format!(
+            "select max(upto) >= {drawn} from synapsedb.sequence_taken where sequence_name = 'ticket'"
+        );
+        assert_eq!(observer.rows(&reserved).await.unwrap(), ["t"], "{drawn}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_setval_of_a_global_transaction_survives_a_failover() {
     let bank = Bank::start(3, |_| {}).await;
     bank.endpoint(bank.node(1)).sql("create sequence entry").await;

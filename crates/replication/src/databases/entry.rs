@@ -40,6 +40,8 @@ pub(super) struct Instance {
     pub(super) replication: monitoring::Handle,
     /// A survey has found a change of the database's owner, privileges or settings.
     pub(super) is_altered: AtomicBool,
+    /// Such a change was made while the database allowed no connections, which is still the case.
+    pub(super) is_altered_while_closed: AtomicBool,
     pub(super) surface: ApiSurface,
     pub(super) stop: Shutdown,
     pub(super) task: Mutex<Option<JoinHandle<Result<()>>>>,

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::{BoxFuture, join_all};
-use synapsedb_cluster::database_service::{AdditionalDatabase, Admission, DatabaseService};
+use synapsedb_cluster::database_service::{
+    AdditionalDatabase, Admission, AlteredDatabase, DatabaseService,
+};
 use synapsedb_cluster::peers::CallError;
 use synapsedb_cluster::replication_service::{
     OutcomeQuery, PolledChanges, Position, PositionError, ReplicationService,
@@ -178,7 +180,7 @@ impl DatabaseService for Handle {
         })
     }
 
-    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<String>>> {
+    fn altered(&self, node: NodeId) -> BoxFuture<'_, Result<Vec<AlteredDatabase>>> {
         let manager = self.0.clone();
         let task = self.0.runtime.spawn(async move { properties::altered(&manager, node).await });
         Box::pin(async { task.await? })

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use anyhow::Result;
+use synapsedb_cluster::database_service::AlteredDatabase;
 use synapsedb_core::ids::NodeId;
 
 use super::entry::Instance;
@@ -19,8 +20,8 @@ pub(super) fn serve(manager: &Arc<Manager>) {
     });
 }
 
-/// The databases that have been altered on `node` since they were last suspended, if they can publish now.
-pub(super) async fn altered(manager: &Manager, node: NodeId) -> Result<Vec<String>> {
+/// The databases that have been altered on `node` since they were last suspended.
+pub(super) async fn altered(manager: &Manager, node: NodeId) -> Result<Vec<AlteredDatabase>> {
     if manager.state().databases.existing.is_empty() {
         return Ok(Vec::new());
     } else if node != manager.here() {
@@ -31,11 +32,24 @@ pub(super) async fn altered(manager: &Manager, node: NodeId) -> Result<Vec<Strin
     let is_altered = |found: &&Observed| {
         let Some(id) = found.local.id.filter(|_| found.is_replicated()) else { return false };
         let entry = manager.entry(id);
-        let was_altered = entry.instance().is_some_and(|it| it.is_altered.load(Ordering::SeqCst));
-        let is_held = !entry.state.lock().holds.is_empty();
-        (found.new_version.is_some() || was_altered) && !found.refuses_connections && !is_held
+        let (instance, is_held) = (entry.instance(), !entry.state.lock().holds.is_empty());
+        match found.refuses_connections {
+            _ if is_held => false,
+            true => {
+                found.has_new_properties
+                    || instance.is_some_and(|it| it.is_altered_while_closed.load(Ordering::SeqCst))
+            }
+            false => {
+                found.new_version.is_some()
+                    || instance.is_some_and(|it| it.is_altered.load(Ordering::SeqCst))
+            }
+        }
     };
-    Ok(survey.databases.iter().filter(is_altered).map(|found| found.name().to_owned()).collect())
+    let describe = |found: &Observed| AlteredDatabase {
+        name: found.name().to_owned(),
+        refuses_connections: found.refuses_connections,
+    };
+    Ok(survey.databases.iter().filter(is_altered).map(describe).collect())
 }
 
 /// Applies the properties that a database has received, without waiting for the next poll.

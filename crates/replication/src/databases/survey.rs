@@ -34,6 +34,8 @@ pub(super) struct Observed {
     pub(super) is_written: bool,
     /// Present if its owner, privileges, settings or comment may have changed.
     pub(super) new_version: Option<String>,
+    /// That change includes more than its name and its local options.
+    pub(super) has_new_properties: bool,
     pub(super) applied: VersionVector,
 }
 
@@ -91,6 +93,7 @@ impl Survey {
                 prevents_freezing: false,
                 is_written: false,
                 new_version: None,
+                has_new_properties: false,
                 applied: VersionVector::new(),
             });
         }
@@ -110,6 +113,7 @@ impl Survey {
             found.confirmed =
                 row.get::<_, Option<&str>>("confirmed").map(str::parse).transpose()?;
             found.delays_freezing = row.get("delays_freezing");
+            found.has_new_properties = row.get("has_new_properties");
             found.prevents_freezing = row.get("prevents_freezing");
             (found.has_next_slot, found.is_written, found.new_version) =
                 (row.get("has_next_slot"), row.get("is_written"), row.get("version"));

@@ -80,6 +80,7 @@ pub(super) async fn start(manager: &Arc<Manager>, entry: &Entry, found: &Observe
         started: Instant::now(),
         published: AtomicU64::new(0),
         is_altered: AtomicBool::new(false),
+        is_altered_while_closed: AtomicBool::new(false),
     })));
     Ok(())
 }

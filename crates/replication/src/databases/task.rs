@@ -169,6 +169,9 @@ impl Reconciler<'_> {
                     entry.touch();
                     if let Some(instance) = entry.instance() {
                         instance.is_altered.store(true, Ordering::SeqCst);
+                        let flag = &instance.is_altered_while_closed;
+                        let is_altered = found.has_new_properties || flag.load(Ordering::SeqCst);
+                        flag.store(found.refuses_connections && is_altered, Ordering::SeqCst);
                     }
                     manager.node().writes.report_to_others(|name| name == found.name());
                     client

@@ -76,6 +76,11 @@ impl Examination {
         self.is_stale || self.effects.has(&[Effect::Writes, Effect::Unknown])
     }
 
+    /// Whether the statement is known to run no code that ends a transaction.
+    pub(super) fn is_atomic(&self) -> bool {
+        !self.is_provisional && !self.effects.has(&[Effect::Commits, Effect::Unknown])
+    }
+
     /// Whether the statement is known to leave state that can pin the session.
     pub(super) fn may_pin(&self) -> bool {
         self.effects.has(&[Effect::Holds, Effect::SetsComputed])
@@ -104,6 +109,14 @@ impl SessionEffects {
     /// Like [`Self::exist`], but also true if the catalog could not be read.
     pub(super) fn may_exist(&self, any: &[Effect]) -> bool {
         self.rejected_at.is_some() || self.exist(any)
+    }
+
+    /// The effects of code for which only the server can report what must be published.
+    pub(super) fn hidden(&self) -> &'static [Effect] {
+        match self.catalog.snapshot().catalog.has_short_sequences() {
+            true => &[Effect::Unknown, Effect::DrawsAny],
+            false => &[Effect::Unknown],
+        }
     }
 
     /// Whether a trigger on the current node can have one of these effects during a commit.

@@ -23,6 +23,12 @@ begin
 end
 $$;
 
+create function history.run(command text) returns void language plpgsql as $$
+begin
+    execute command;
+end
+$$;
+
 create operator history.### (rightarg = int, function = history.append);
 
 -- A view takes no arguments, so a query selects the number by its digits in base 1,000.

@@ -10,14 +10,18 @@ use super::{kill, set_standby};
 use crate::orphans::bank::{Bank, waiting_session};
 use crate::router_transparency::script::{Part, Step, bind, execute, parse, q, sync, x};
 use crate::router_transparency::wire::{Wire, cancel};
-use crate::{NOTICED, binary};
+use crate::{NOTICED, await_rows, binary};
 
 const SCHEMA: &str = "create table payment (form text);
     create function pay(payment) returns int language sql
         as $$ insert into payment values (current_setting('application_name')) returning 1 $$;
     create view paying as select pay(null);
     create procedure pay() language sql
-        as $$ insert into payment values (current_setting('application_name')) $$";
+        as $$ insert into payment values (current_setting('application_name')) $$;
+    create procedure pay_and_commit() language plpgsql as $$ begin call pay(); commit; end $$;
+    create function run(command text) returns void language plpgsql as 'begin execute command; end'";
+const BLOCK: &str = "do $$ begin perform pay(null); end $$";
+const DYNAMIC: &str = "select run('select pay(null)')";
 const PAY: &str = "insert into payment values (current_setting('application_name'))";
 const PAYMENTS: &str = "select form || ' ' || count(*) from payment group by form order by form";
 const WAITS: &str = "wait_event = 'SyncRep' and usename = 'synapsedb'";
@@ -41,6 +45,14 @@ fn forms() -> Vec<(&'static str, Vec<Step>)> {
     vec![
         ("batch", vec![batch(&["begin", PAY, "commit"])]),
         ("block", vec![q("begin"), q(PAY), q("commit")]),
+        ("call", vec![q("call pay()")]),
+        ("callbatch", vec![batch(&["select 1", "call pay()", "select 2"])]),
+        ("callextended", vec![batch(&["call pay()"])]),
+        ("do", vec![q(BLOCK)]),
+        ("doextended", vec![batch(&[BLOCK])]),
+        ("dynamic", vec![q(DYNAMIC)]),
+        ("dynamicblock", vec![q("begin"), q(DYNAMIC), batch(&["commit"])]),
+        ("dynamicstring", vec![q(&format!("begin; {DYNAMIC}; commit"))]),
         ("extended", vec![batch(&[PAY])]),
         ("pipeline", vec![pipeline(&["begin", PAY, "commit"])]),
         ("simple", vec![q(PAY)]),
@@ -63,7 +75,11 @@ async fn login(endpoint: &Server, name: &str) -> Wire {
 }
 
 async fn bank() -> Bank {
-    let bank = Bank::start(3, |node| node.configure("router.resolve_wait_ms", 60_000)).await;
+    let bank = Bank::start(3, |node| {
+        node.configure("router.resolve_wait_ms", 60_000);
+        node.configure("router.workers", 1);
+    })
+    .await;
     bank.endpoint(bank.node(1)).sql(SCHEMA).await;
     bank.all_show(PAYMENTS, &[]).await;
     bank
@@ -83,10 +99,6 @@ async fn await_waiting(node: &Node, count: usize) {
     await_rows(&node.agent_server(), &sql, &[&count.to_string()]).await;
 }
 
-async fn await_rows(server: &Server, sql: &str, expected: &[&str]) {
-    eventually(sql, NOTICED, async || server.shows(sql, expected).await).await;
-}
-
 fn sqlstates(lines: &[String]) -> Vec<&str> {
     let errors = lines.iter().filter(|line| line.starts_with("E "));
     errors.map(|line| &line.split_once(" C=").unwrap().1[..5]).collect()
@@ -98,12 +110,12 @@ async fn a_payment_that_is_repeated_after_a_failover_exists_once() {
     let old = bank.stall_primary().await;
     let endpoint = bank.endpoint(bank.others(old.node)[0]);
     let mut forms = forms();
-    forms.insert(2, ("call", vec![q("call pay()")]));
+    forms.push(("withcommit", vec![q("call pay_and_commit()")]));
     let pay = async |(name, steps): &(&str, Vec<Step>)| {
         let mut wire = login(&endpoint, name).await;
         let response = run(&mut wire, steps).await;
-        // A procedure can commit in part.
-        let expected = if *name == "call" { "08007" } else { "40001" };
+        // This procedure can commit in part.
+        let expected = if *name == "withcommit" { "08007" } else { "40001" };
         assert_eq!(sqlstates(&response), [expected], "{name}: {response:?}");
         assert_eq!(response.last().unwrap(), "Z I", "{name}");
         assert_eq!(
@@ -129,7 +141,7 @@ async fn a_direct_commit_during_a_procedure_is_not_acknowledged_if_it_is_discard
     let mut routed = login(&bank.endpoint(bank.others(old.node)[0]), "call").await;
     let settings = [("application_name", "direct"), ("synchronous_commit", "on")];
     let (mut direct, _) = Wire::login(old.node.server(), &settings).await;
-    routed.send(&q("call pay()").into_bytes()).await;
+    routed.send(&q("call pay_and_commit()").into_bytes()).await;
     await_waiting(old.node, 1).await;
     direct.send(&q(PAY).into_bytes()).await;
     await_waiting(old.node, 2).await;
@@ -172,6 +184,52 @@ async fn a_commit_that_has_reached_another_node_succeeds_although_its_node_is_lo
     assert_eq!(responses, expected);
     let twice: Vec<_> = forms.iter().map(|(name, _)| format!("{name} 2")).collect();
     assert_eq!(endpoint.rows(PAYMENTS).await, twice);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hidden_block_does_not_change_the_response_to_a_utility_statement() {
+    let bank = bank().await;
+    let primary = bank.primary(bank.node(1)).await;
+    let endpoint = bank.endpoint(primary);
+    let schema = "create procedure fail() language plpgsql as $$ begin call pay(); raise 'no'; end $$;
+        create table parent (id int primary key); create table child (id int references parent initially deferred);
+        create procedure orphan() language sql as 'insert into child values (1)';
+        create procedure doubled(inout n int) language plpgsql as $$ begin call pay(); n := 2 * n; end $$";
+    endpoint.sql(schema).await;
+    let (mut routed, mut direct) =
+        (login(&endpoint, "same").await, login(primary.server(), "same").await);
+    let replace = |body| {
+        format!("create or replace procedure changing() language plpgsql as 'begin {body}; end'")
+    };
+    let (atomic, committing) = (replace("call pay()"), replace("call pay(); commit"));
+    for texts in [
+        &["call pay()"][..],
+        &["call doubled(2)"],
+        &["call fail()"],
+        &["call orphan()"],
+        &["call missing()"],
+        &[PAY, "call fail()", PAY],
+        &["select 1 / 0", "call pay()"],
+        &["call pay()", "call pay_and_commit()", "call fail()"],
+        &["call pay_and_commit()", "call fail()"],
+        &["call pay()", "begin", BLOCK, "rollback"],
+        &[BLOCK, "commit"],
+        &[&atomic, "call changing()"],
+        &["call changing()"],
+        &[&committing],
+        &["call changing()"],
+    ] {
+        let steps = [batch(texts), pipeline(texts), q(&texts.join(";"))];
+        for (form, step) in steps.iter().enumerate() {
+            let mut results = Vec::new();
+            for wire in [&mut routed, &mut direct] {
+                wire.query("delete from payment").await;
+                results
+                    .push((step.on(wire).await, wire.value("select count(*) from payment").await));
+            }
+            assert_eq!(results[0], results[1], "{texts:?} in form {form}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

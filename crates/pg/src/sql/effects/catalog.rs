@@ -38,6 +38,7 @@ pub struct Catalog {
     pub(super) has_node_local: bool,
     /// A function with effects can be called as `row.function`.
     pub(super) has_row_functions: bool,
+    has_short_sequences: bool,
     total: Effects,
     names: Names,
 }
@@ -132,6 +133,11 @@ impl Catalog {
         self.get(Access::Write, DEFERRED_TRIGGERS)
     }
 
+    /// Whether the position of any sequence must be durable before its values are acknowledged.
+    pub fn has_short_sequences(&self) -> bool {
+        self.has_short_sequences
+    }
+
     /// The functions and views, classified for read/write splitting.
     pub fn names(&self) -> &Names {
         &self.names
@@ -188,6 +194,7 @@ impl Graph {
             return self.catalog.names.add_function(code, name, kind == "volatile");
         }
         let [_, read, _, insert] = self.nodes(name);
+        self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
         effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
         effects[read].insert_if(kind == "unlogged", Effect::Unlogged);

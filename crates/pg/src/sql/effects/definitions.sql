@@ -76,6 +76,9 @@ union all select 'routine', proname, case
         '(^|/)(uuid-ossp|pgcrypto|citext|hstore|ltree|moddatetime|insert_username|lo|tcn|pg_uuidv7|vector',
         '|pg_stat_statements|pg_buffercache|pg_prewarm|pg_visibility|pg_freespacemap|pg_walinspect|pgstattuple',
         '|postgis-[0-9.]+|pgrowlocks|pageinspect|amcheck|sslinfo|tsm_system_rows|tsm_system_time)$')
+-- The procedures of the internal schemas are not analyzed, and may end transactions.
+union all select distinct 'routine', proname, 'commit' from pg_proc
+    where prokind = 'p' and pronamespace = any ((table internal)::oid[])
 union all select 'setting', proname, split_part(clause, '=', 1) from routine, unnest(proconfig) clause
 union all select 'ambiguous', typname, '' from pg_type join pg_namespace n on n.oid = typnamespace
     where typelem = 0 and nspname !~ '^pg_' and typnamespace <> all ((table internal)::oid[])

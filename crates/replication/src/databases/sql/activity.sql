@@ -14,11 +14,13 @@ select r.oid, s.confirmed_flush_lsn::text as confirmed,
             and (state = 'active' and xact_start >= query_start and wait_event is distinct from 'SyncRep'
                 and query ~* '^[[:space:]]*(vacuum|analy[sz]e)[^;]*[;[:space:]]*$') is not true
         union all select dbid from pg_catalog.pg_prepared_xact()) is true as is_written,
-    nullif(pg_catalog.concat_ws(' ', d.xmin,
-        (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_db_role_setting where setdatabase = r.oid),
-        (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_shdescription where objoid = r.oid)), r.shared_version) as version
+    nullif(pg_catalog.concat(d.xmin, '/', properties), r.shared_version) as version,
+    (pg_catalog.split_part(r.shared_version, '/', 2) not in ('', properties)) is true as has_new_properties
 from synapsedb.database r join pg_catalog.pg_database d using (oid) left join slot s on s.slot_name = $1 || '_d' || r.id
 cross join lateral (
     select pg_catalog.age(s.catalog_xmin) - (select pg_catalog.age(catalog_xmin) from slot where slot_name = $1) as xid_lag,
         pg_catalog.current_setting('autovacuum_freeze_max_age')::int as freeze_age) ages
+cross join pg_catalog.concat_ws(' ', pg_catalog.hashtext(row(d.datdba, d.datacl, d.datconnlimit, d.datistemplate)::text),
+    (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_db_role_setting where setdatabase = r.oid),
+    (select pg_catalog.sum(xmin::text::bigint) from pg_catalog.pg_shdescription where objoid = r.oid)) properties
 where r.id is not null

@@ -17,14 +17,15 @@ pub(super) struct SkippedBlock {
     parsed: Vec<(Box<[u8]>, Option<Block>)>,
     /// The effect of its last transaction control statement.
     pub(super) block: Option<Block>,
-    /// The number of its statements, where a query string of several counts as two.
-    statements: usize,
+    has_statement: bool,
+    /// The request has, or may have had, further statements.
+    has_several: bool,
 }
 
 impl SkippedBlock {
     /// For the rest of a request whose first part was lost with a server connection.
     pub(super) fn continuing() -> Self {
-        Self { statements: 2, ..Self::default() }
+        Self { has_several: true, ..Self::default() }
     }
 
     /// Records a message. `head` is the received part of its body, and `is_whole` means that nothing follows.
@@ -34,12 +35,13 @@ impl SkippedBlock {
             b'Q' => {
                 let text = statements::text(head);
                 let traits = Traits::of(text).flags;
-                self.statements += 1 + usize::from(traits.has(Flags::SEVERAL));
+                self.note_statement();
+                self.has_several |= traits.has(Flags::SEVERAL);
                 block_of(text, traits)
             }
             b'P' => return self.note_parse(head),
             b'B' => {
-                self.statements += 1;
+                self.note_statement();
                 let name = second_text(head).unwrap_or_default();
                 match self.parsed.iter().find(|(parsed, _)| **parsed == *name) {
                     Some((_, block)) => *block,
@@ -53,7 +55,11 @@ impl SkippedBlock {
 
     /// Whether the request consists of BEGIN alone.
     pub(super) fn is_only_begin(&self) -> bool {
-        self.block == Some(Block::Opens) && self.statements == 1
+        self.block == Some(Block::Opens) && !self.has_several
+    }
+
+    fn note_statement(&mut self) {
+        self.has_several |= std::mem::replace(&mut self.has_statement, true);
     }
 
     fn note_parse(&mut self, head: &[u8]) {

@@ -35,8 +35,7 @@ pub(crate) fn block_of(text: &[u8], traits: Flags) -> Option<Block> {
 impl Forwarder<'_, '_> {
     /// Whether the session's transaction is not known to have only read.
     pub(super) fn may_have_written(&self) -> bool {
-        !self.context.route().guarded && self.commit.marking.wrote
-            || self.settings.traits().has(WROTE)
+        self.commit.marking.hides_write(self.context) || self.settings.traits().has(WROTE)
     }
 
     /// Records a point at which the server may commit.

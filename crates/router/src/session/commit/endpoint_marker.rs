@@ -16,7 +16,9 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::commit_points::block_of;
 use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
+use super::outcome::{Markers, PreparedMarker};
 use super::outcome_marker::WROTE;
+use super::wrapper::Report;
 use crate::config::WithoutMajority;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
@@ -116,6 +118,11 @@ impl MarkerState {
         }
     }
 
+    /// Whether the transaction may have written, even if the text of its statements does not show that.
+    pub(crate) fn hides_write(&self, context: &SessionContext) -> bool {
+        self.wrote && !context.route().guarded
+    }
+
     pub(crate) fn may_have_written(&self) -> bool {
         self.wrote
     }
@@ -171,7 +178,7 @@ impl Forwarder<'_, '_> {
             return Plan::Nothing;
         }
         let is_commit = ends_with_changes(seen) && !seen.has(Flags::SEVERAL) && !is_opaque;
-        let shape = if is_commit { Shape::default() } else { Shape::of(text) };
+        let shape = if is_commit { Shape::default() } else { self.query_shape(text) };
         let commits = if is_opaque { Commits::Explicitly } else { shape.commits };
         if commits == Commits::Nothing && !is_commit && !executed {
             return Plan::Nothing;
@@ -229,18 +236,7 @@ impl Forwarder<'_, '_> {
                 self.mark_before(traits);
                 self.hidden_sync();
             }
-            Plan::Wrapper { copies_in } => {
-                self.commit.confirmation.note_marked(&self.settings.effects);
-                let marks = self.context.marks_endpoint();
-                let outcome = marks.then(|| self.mark_wrapper()).flatten();
-                let marker = marks.then(|| self.provide_marker(outcome.is_some())).flatten();
-                self.prelude("begin");
-                let is_pipelined = !self.statements.preamble.precedes_query()
-                    && (!marks || marker.is_some() && self.pipelines_commit());
-                self.commit.wrapper.prepared_marker = marker;
-                self.commit.wrapper.may_hide_changes = self.may_hide_changes();
-                self.commit.wrapper.start(marks, outcome, is_pipelined && !copies_in);
-            }
+            Plan::Wrapper { copies_in } => self.begin_wrapper(copies_in),
             Plan::Bracket if !self.context.marks_endpoint() => {}
             Plan::Bracket if self.client.inbox.is_batch_open() => self.open_bracket_in_batch(),
             Plan::Bracket if self.server.is_bracketed => {}
@@ -363,33 +359,50 @@ impl Forwarder<'_, '_> {
     pub(super) fn endpoint_marker(&mut self) {
         self.commit.confirmation.note_marked(&self.settings.effects);
         self.query_hidden_changes();
-        let marks = self.context.marks_endpoint();
-        if !self.may_prepare_hidden() {
-            return self.run_once(if marks { ENDPOINT_MARKER } else { GUARD });
+        match self.context.marks_endpoint() {
+            true => self.run_hidden(ENDPOINT_MARKER, Markers::endpoint_statement),
+            false => self.run_hidden(GUARD, Markers::guard_statement),
         }
-        let worker = &self.context.worker;
-        let statement = match marks {
-            true => worker.markers.endpoint_statement(&worker.statements),
-            false => worker.markers.guard_statement(&worker.statements),
-        };
+    }
+
+    /// Inserts a statement without parameters, in its `prepared` form if the session allows that.
+    pub(super) fn run_hidden(&mut self, sql: &str, prepared: PreparedMarker) {
+        if !self.may_prepare_hidden() {
+            return self.run_once(sql);
+        }
+        let statement = prepared(&self.context.worker.markers, &self.context.worker.statements);
         self.ensure(&statement);
         self.run(&statement.name);
     }
 
-    /// Prepares the marker for the end of a wrapper, unless the Query may use or drop prepared statements.
-    fn provide_marker(&mut self, has_outcome: bool) -> Option<StatementId> {
+    /// Prepares a statement for the end of a wrapper, unless the Query may use or drop prepared statements.
+    fn provide_marker(&mut self, prepared: PreparedMarker) -> Option<StatementId> {
         if self.context.keeps_server()
             || self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE))
         {
             return None;
         }
-        let worker = &self.context.worker;
-        let statement = match has_outcome {
-            true => worker.markers.statement(&worker.statements),
-            false => worker.markers.endpoint_statement(&worker.statements),
-        };
+        let statement = prepared(&self.context.worker.markers, &self.context.worker.statements);
         self.ensure_for_query(&statement);
         Some(statement.id)
+    }
+
+    /// Begins the hidden block of a Query.
+    fn begin_wrapper(&mut self, copies_in: bool) {
+        self.commit.confirmation.note_marked(&self.settings.effects);
+        let marks = self.context.marks_endpoint();
+        let outcome = marks.then(|| self.mark_wrapper()).flatten();
+        let statement: PreparedMarker =
+            if outcome.is_some() { Markers::statement } else { Markers::endpoint_statement };
+        let marker = marks.then(|| self.provide_marker(statement)).flatten();
+        let report =
+            self.may_hide_changes().then(|| self.provide_marker(Markers::report_statement));
+        self.prelude("begin");
+        let is_pipelined = !self.statements.preamble.precedes_query()
+            && (!marks || marker.is_some() && self.pipelines_commit());
+        self.commit.wrapper.prepared_marker = marker;
+        self.commit.wrapper.report = report.map(|prepared| Report { prepared });
+        self.commit.wrapper.start(marks, outcome, is_pipelined && !copies_in);
     }
 
     /// Inserts the markers that precede a statement with these traits, which ends the transaction.

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use synapsedb_pg::wire::backend;
 
-use crate::session::sql_text::without_comments;
+use super::marker_sql::HIDDEN_CHANGES;
+use super::outcome::Markers;
 use crate::session::upstream::Forwarder;
-
-pub(super) const HIDDEN_CHANGES: &str = without_comments!(include_str!("hidden_changes.sql"));
 
 /// The result of [`HIDDEN_CHANGES`].
 pub(crate) struct HiddenChanges {
@@ -40,7 +39,7 @@ impl Forwarder<'_, '_> {
     /// Inserts that query before the current message, if it is needed.
     pub(super) fn query_hidden_changes(&mut self) {
         if self.may_hide_changes() {
-            self.run_once(HIDDEN_CHANGES);
+            self.run_hidden(HIDDEN_CHANGES, Markers::report_statement);
         }
     }
 }

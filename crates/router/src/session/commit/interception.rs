@@ -10,6 +10,7 @@ use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::endpoint_marker::{Plan, ends_with_changes};
 use super::marker_sql::PROBE;
+use super::outcome::Markers;
 use super::scope::{Commit, Probe, USE_LOCAL_SESSION};
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
@@ -137,9 +138,7 @@ impl Forwarder<'_, '_> {
             && (sets_scope || probe != Probe::Local || self.shards.wraps_routine())
         {
             // Inside a block, the routine cannot commit.
-            self.run_once("begin");
-            let batch = &mut self.commit.marking.batch;
-            (batch.in_block, batch.is_hidden_block) = (Some(true), true);
+            self.begin_hidden_block();
             *shape = Shape::default();
         }
         true
@@ -188,7 +187,8 @@ impl Forwarder<'_, '_> {
     pub(super) fn intercept_sync(&mut self) -> Option<bool> {
         let marking = &self.commit.marking;
         let is_hidden_block = marking.is_hidden_block();
-        if !self.intercepts() || marking.batch.copies_in || self.server.expected.is_copying() {
+        let is_copying = marking.batch.copies_in || self.server.expected.is_copying();
+        if !is_hidden_block && !self.intercepts() || is_copying {
             return Some(false);
         }
         let commits = marking.wrote && marking.batch.executed && !self.is_in_block()?;
@@ -205,6 +205,8 @@ impl Forwarder<'_, '_> {
         self.commit.marking.end_hidden_block();
         let resubmission = Resubmission { statement: None, is_hidden_block };
         self.commit.wrapper.start_resubmitting(resubmission, false);
+        self.commit.wrapper.is_only_commit =
+            is_hidden_block && !self.commit.requests.sent.may_commit();
         Some(true)
     }
 
@@ -243,10 +245,7 @@ impl Forwarder<'_, '_> {
     /// Sends a probe together with other hidden statements.
     pub(super) fn send_probe_between(&mut self, before: &[&str], after: &[&str]) {
         if before.is_empty() && after.is_empty() && self.may_prepare_hidden() {
-            let worker = &self.context.worker;
-            let statement = worker.markers.probe_statement(&worker.statements);
-            self.ensure(&statement);
-            self.run(&statement.name);
+            self.run_hidden(PROBE, Markers::probe_statement);
             self.close_hidden(b'P');
         } else {
             before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));

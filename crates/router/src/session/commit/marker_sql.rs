@@ -19,6 +19,8 @@ pub(super) const ENDPOINT_MARKER: &str = marker!(include_str!("endpoint_marker.s
 pub(super) const GUARD: &str = marker!("select\n");
 /// Reads the commit scope before an intercepted commit.
 pub(super) const PROBE: &str = without_comments!(include_str!("scope_probe.sql"));
+/// Reports what unknown code has changed.
+pub(super) const HIDDEN_CHANGES: &str = without_comments!(include_str!("hidden_changes.sql"));
 
 /// The statements that follow a request in which no marker could be inserted.
 pub(super) const CLOSE_BRACKET: &str = without_comments!(include_str!("bracket_close.sql"));

@@ -13,6 +13,7 @@ pub(super) mod outcome;
 pub(super) mod outcome_marker;
 pub(super) mod resolution;
 pub(super) mod scope;
+mod single_commit;
 pub(super) mod unknown_gid;
 pub(super) mod violation;
 pub(super) mod warnings;

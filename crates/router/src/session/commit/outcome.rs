@@ -13,7 +13,7 @@ use synapsedb_core::unanswered::Requests;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{ENDPOINT_MARKER, GUARD, OUTCOME_MARKER, PROBE};
+use super::marker_sql::{ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER, PROBE};
 use super::resolution::Resolution;
 use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
@@ -27,6 +27,9 @@ const HELD_BYTES_MAX: usize = 16 * 1024;
 /// How many allocations for pending commits a worker keeps for reuse.
 const SPARE_MAX: usize = 64;
 
+/// Selects one of a worker's prepared statements.
+pub(super) type PreparedMarker = fn(&Markers, &Statements) -> Rc<Statement>;
+
 /// The markers of a worker.
 pub(crate) struct Markers {
     /// Differs for each run of the worker.
@@ -36,6 +39,7 @@ pub(crate) struct Markers {
     endpoint_statement: OnceCell<Rc<Statement>>,
     guard_statement: OnceCell<Rc<Statement>>,
     probe_statement: OnceCell<Rc<Statement>>,
+    report_statement: OnceCell<Rc<Statement>>,
     /// Whether outcome markers are written. Endpoint markers always are.
     pub(super) resolves: bool,
     /// Reusable allocations for pending commits.
@@ -53,6 +57,7 @@ impl Markers {
             endpoint_statement: OnceCell::new(),
             guard_statement: OnceCell::new(),
             probe_statement: OnceCell::new(),
+            report_statement: OnceCell::new(),
             resolves,
             spare: RefCell::default(),
             cluster: Arc::clone(cluster),
@@ -140,6 +145,11 @@ impl Markers {
     pub(super) fn probe_statement(&self, statements: &Statements) -> Rc<Statement> {
         without_parameters(&self.probe_statement, PROBE, statements)
     }
+
+    /// The statement that reports hidden changes.
+    pub(super) fn report_statement(&self, statements: &Statements) -> Rc<Statement> {
+        without_parameters(&self.report_statement, HIDDEN_CHANGES, statements)
+    }
 }
 
 fn without_parameters(
@@ -161,7 +171,7 @@ pub(crate) enum CommitKind {
     Commit { chains: bool },
     /// Writes outside a transaction block, which the Sync commits.
     Write,
-    /// A Query in a hidden block (see `wrapper`).
+    /// A request in a hidden block (see `wrapper`).
     Wrapped,
 }
 
@@ -379,7 +389,9 @@ impl RequestTracker {
     pub(crate) fn ends_transaction(&self) -> bool {
         self.pending.as_deref().is_some_and(|pending| {
             let ends = match pending.kind {
-                CommitKind::CommitByQuery { .. } | CommitKind::Write | CommitKind::Wrapped => true,
+                CommitKind::CommitByQuery { .. } | CommitKind::Write => true,
+                // The end of the block may not have been sent.
+                CommitKind::Wrapped => false,
                 CommitKind::Commit { .. } => pending.batch.is_some_and(|it| it.executes == 1),
             };
             ends && pending.is_all && pending.ahead == 0 && !pending.chains()
@@ -414,6 +426,14 @@ impl RequestTracker {
     /// The number of statements completed since the last ReadyForQuery.
     pub(crate) fn completed(&self) -> u32 {
         self.progress.completed
+    }
+
+    /// Whether a statement before the marker of an extended-protocol batch has not completed.
+    pub(crate) fn lacks_results(&self) -> bool {
+        self.pending.as_deref().is_some_and(|pending| {
+            let commits = u32::from(pending.kind != CommitKind::Write);
+            pending.batch.is_some_and(|batch| self.progress.completed + commits < batch.executes)
+        })
     }
 
     /// The query for the outcome of the marker, if that outcome decides a request.

@@ -53,7 +53,10 @@ impl Forwarder<'_, '_> {
         const NOTICEABLE: Flags =
             Flags::MAY_SET.with(Flags::SETS_LOCALLY).with(Flags::MAY_HOLD).with(Flags::MAY_RELEASE);
         let (effects, current) = (&self.settings.effects, self.settings.effects.current());
-        if seen.with(current.indirect_traits()).has(NOTICEABLE)
+        // Unknown code is treated as in a wrapper, where it can also cause additional reports of parameters.
+        let is_known = !current.is_stale && !current.effects.has(&[Effect::Unknown]);
+        if seen.has(NOTICEABLE)
+            || is_known && current.indirect_traits().has(NOTICEABLE)
             || current.effects.has(&[Effect::ReadsQuery])
             || effects.are_deferred(&[Effect::ReadsQuery])
             || self.client.inbox.is_batch_open()
@@ -73,8 +76,7 @@ impl Forwarder<'_, '_> {
 
     /// Chooses the ID of the outcome marker that ends the wrapper of the current Query, if it gets one.
     pub(super) fn mark_wrapper(&mut self) -> Option<Id> {
-        let is_plain = !self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE));
-        (is_plain && self.may_mark()).then(|| self.track(CommitKind::Wrapped))
+        self.may_mark().then(|| self.track(CommitKind::Wrapped))
     }
 
     /// Sends the markers of a Query: the outcome marker, unless there is a plan for the endpoint marker.
@@ -82,7 +84,10 @@ impl Forwarder<'_, '_> {
         let controls = seen.has(Flags::BEGIN.with(Flags::END));
         self.precede_query(plan.unwrap_or(Plan::Nothing), controls);
         if plan.is_none() {
-            self.mark(CommitKind::CommitByQuery { chains: seen.has(Flags::BEGIN) });
+            self.mark(match self.commit.wrapper.is_ending() {
+                true => CommitKind::Wrapped,
+                false => CommitKind::CommitByQuery { chains: seen.has(Flags::BEGIN) },
+            });
             // A failure here must not make the server skip the Query.
             self.hidden_sync();
         }
@@ -98,7 +103,11 @@ impl Forwarder<'_, '_> {
         if traits.has(Flags::COMMITS) && self.is_busy() && self.may_mark() {
             return false;
         }
-        if !self.intercept_bind(traits, &mut shape) || !self.precede_bind(traits, shape) {
+        if !self.intercept_bind(traits, &mut shape) {
+            return false;
+        }
+        self.hide_batch(traits, &mut shape);
+        if !self.precede_bind(traits, shape) {
             return false;
         }
         self.note_bound_statement(traits, shape);
@@ -153,10 +162,14 @@ impl Forwarder<'_, '_> {
 
     /// Whether the current transaction may have written, and markers can be inserted.
     fn may_mark(&self) -> bool {
-        self.may_have_written()
-            && !self.commit.requests.is_marked()
+        self.may_have_written() && self.may_have_marker()
+    }
+
+    /// Whether the current transaction can get an outcome marker if it writes.
+    pub(super) fn may_have_marker(&self) -> bool {
+        !self.commit.requests.is_marked()
             && !self.client.pacing.is_on_reader()
-            && !self.commit.wrapper.is_ending()
+            && (!self.commit.wrapper.is_ending() || self.commit.wrapper.is_only_commit)
             && !self.context.keeps_server()
             && self.context.worker.markers.resolves
             && self.context.worker.markers.may_mark(&self.context.account.database)
@@ -168,7 +181,7 @@ impl Forwarder<'_, '_> {
         let statement = self.context.worker.markers.statement(&self.context.worker.statements);
         self.query_hidden_changes();
         self.ensure(&statement);
-        let follows_statements = self.commit.requests.executes() > 0;
+        let follows_statements = self.commit.requests.executes() > 0 || self.may_hide_changes();
         let id = self.track(kind);
         let out = self.splice.output_at(self.at);
         if kind == CommitKind::Write {

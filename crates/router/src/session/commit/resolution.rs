@@ -60,6 +60,11 @@ impl Resolution {
         })
     }
 
+    /// Whether the end of the term decides the outcome, even if the transaction's session still exists.
+    pub(crate) fn is_final(&self) -> bool {
+        self.query.id.forbids_replay()
+    }
+
     /// Whether a commit whose wait was canceled has reached its quorum nevertheless.
     pub(super) async fn confirms_canceled_wait(mut self) -> bool {
         self.query.is_visible = true;

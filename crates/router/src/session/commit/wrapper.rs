@@ -12,8 +12,7 @@
 use synapsedb_core::outcome::Id;
 use synapsedb_pg::wire::backend;
 
-use super::hidden_changes::HIDDEN_CHANGES;
-use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD, OUTCOME_MARKER};
+use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::session::client::input_buffer::InputBuffer;
@@ -41,8 +40,12 @@ pub(crate) struct Wrapper {
     commit: End,
     /// The marker as a prepared statement. Planning the marker costs more than a small write.
     pub(super) prepared_marker: Option<StatementId>,
-    /// The marker follows the query for hidden changes.
-    pub(super) may_hide_changes: bool,
+    /// The query for hidden changes, if one must precede the marker.
+    pub(super) report: Option<Report>,
+    /// The ReadyForQuery after that query is outstanding.
+    awaits_report: bool,
+    /// The resubmitted COMMIT is the request's only commit, so an outcome marker before it decides the request.
+    pub(super) is_only_commit: bool,
     /// The end of the block does not wait for the response to the request.
     is_pipelined: bool,
     /// A request of the session has failed in a hidden block. The server logs the hidden errors of a pipelined one.
@@ -55,6 +58,12 @@ pub(crate) struct Wrapper {
     resubmission: Option<Resubmission>,
     /// The resubmitted Query, until the client is between two messages.
     unsent_query: Option<Vec<u8>>,
+}
+
+/// The query for hidden changes. It is a Query of its own, so that the server sends its result before it commits.
+#[derive(Debug)]
+pub(super) struct Report {
+    pub(super) prepared: Option<StatementId>,
 }
 
 /// The commit that follows a request as a separate Query.
@@ -96,7 +105,7 @@ impl Wrapper {
     pub(super) fn start_resubmitting(&mut self, resubmission: Resubmission, is_query: bool) {
         let withholds = is_query && resubmission.statement.is_none();
         self.phase = if withholds { Phase::Running } else { Phase::Passing };
-        self.resubmission = Some(resubmission);
+        (self.resubmission, self.is_only_commit) = (Some(resubmission), false);
     }
 
     /// Continues a request, whose ReadyForQuery has arrived, with the confirmation of its commits.
@@ -153,7 +162,7 @@ impl Wrapper {
 
     /// Takes the server's ReadyForQuery. Returns whether the block is still open, so that the client must not see it.
     pub(crate) fn continues_after(&mut self, status: u8) -> bool {
-        if std::mem::take(&mut self.is_pipelined) {
+        if std::mem::take(&mut self.is_pipelined) || std::mem::take(&mut self.awaits_report) {
             self.phase = Phase::Ending;
             return true;
         }
@@ -196,6 +205,11 @@ impl Wrapper {
         self.phase == Phase::Running && !self.is_pipelined
     }
 
+    /// Whether the end of the block has been sent, but the request's own response is incomplete.
+    pub(crate) fn lacks_results(&self) -> bool {
+        self.phase == Phase::Running && self.is_pipelined
+    }
+
     /// The commit has failed, so the client must not see the statement complete.
     pub(crate) fn fail(&mut self) {
         self.withheld.clear();
@@ -217,11 +231,24 @@ impl Wrapper {
         self.unsent_end.is_some()
     }
 
-    /// Appends the end of the hidden block to `out`, if it is due.
-    pub(crate) fn put_end(&mut self, server: &mut Connection, out: &mut Vec<u8>) {
-        let Some(end) = self.unsent_end.take() else { return };
-        let prepared = self.prepared_marker.take().filter(|id| server.prepared.is_known(*id));
-        let execute = prepared.map(|id| format!("execute {NAME_PREFIX}{id}"));
+    /// Appends the end of the hidden block to `out`, if it is due. Returns the number of Query messages.
+    pub(crate) fn put_end(&mut self, server: &mut Connection, out: &mut Vec<u8>) -> usize {
+        let Some(end) = self.unsent_end.take() else { return 0 };
+        let execution = |prepared: Option<StatementId>| {
+            let known = prepared.filter(|id| server.prepared.is_known(*id));
+            known.map(|id| format!("execute {NAME_PREFIX}{id}"))
+        };
+        let is_marked = matches!(end, End::MarkAndCommit | End::ResolvableCommit(_));
+        if let Some(report) = self.report.take().filter(|_| is_marked) {
+            let execute = execution(report.prepared);
+            put_message(
+                out,
+                b'Q',
+                &[execute.as_deref().unwrap_or(HIDDEN_CHANGES).as_bytes(), b"\0"],
+            );
+            self.awaits_report = true;
+        }
+        let execute = execution(self.prepared_marker.take());
         let marker;
         let parts = match &end {
             End::ResolvableCommit(id) => {
@@ -241,13 +268,9 @@ impl Wrapper {
         };
         let [check, sql] = parts.map(str::as_bytes);
         let separator: &[u8] = if check.is_empty() { b"" } else { b";" };
-        let is_marked = matches!(end, End::MarkAndCommit | End::ResolvableCommit(_));
-        let first = match std::mem::take(&mut self.may_hide_changes) && is_marked {
-            true => [HIDDEN_CHANGES.as_bytes(), b";"],
-            false => [&b""[..], b""],
-        };
-        put_message(out, b'Q', &[first[0], first[1], check, separator, sql, b"\0"]);
+        put_message(out, b'Q', &[check, separator, sql, b"\0"]);
         server.unnamed = None;
+        1 + usize::from(self.awaits_report)
     }
 }
 

@@ -67,13 +67,12 @@ impl Publication {
     /// Records the current statement, which is about to run. Returns whether the transaction has such changes.
     pub(super) fn note_statement(&mut self, settings: &ClientSettings) -> bool {
         let current = settings.effects.current();
-        if current.effects.has(&[Effect::Unknown])
-            || current.is_stale && current.traits.has(Flags::CALLS)
-        {
-            let pending = self.pending();
-            (pending.has_unknown_code, pending.is_reported) = (true, false);
-            pending.has_deferred_code |= current.traits.has(Flags::WRITES)
-                && settings.effects.are_deferred(&[Effect::Unknown]);
+        let is_hidden = current.effects.has(&[Effect::Unknown, Effect::DrawsAny])
+            && current.effects.has(settings.effects.hidden());
+        if is_hidden || current.is_stale && current.traits.has(Flags::CALLS) {
+            self.note_unexamined();
+            self.pending().has_deferred_code |= current.traits.has(Flags::WRITES)
+                && settings.effects.are_deferred(settings.effects.hidden());
         }
         if current.effects.has(&[Effect::ChangesGlobals]) {
             self.pending().note_any_global();
@@ -92,7 +91,7 @@ impl Publication {
         self.pending.is_some()
     }
 
-    /// Records a statement that is too long to be examined.
+    /// Records a statement whose effects the router cannot determine.
     pub(super) fn note_unexamined(&mut self) {
         let pending = self.pending();
         (pending.has_unknown_code, pending.is_reported) = (true, false);
@@ -283,16 +282,10 @@ impl Pending {
             };
             let published = async {
                 let mut surveyed = Ok(());
-                if let Some(databases) = &cluster.databases
-                    && changes.globals
-                    && (any_database || !altered.is_empty())
-                {
-                    let is_wanted = |name: &String| any_database || altered.contains(name);
-                    let found = databases.altered(node).await;
-                    surveyed =
-                        found.map(|found| others.extend(found.into_iter().filter(is_wanted)));
+                if changes.globals && (any_database || !altered.is_empty()) {
+                    let is_wanted = |name: &str| any_database || altered.contains(name);
+                    surveyed = add_altered(&cluster, node, is_wanted, &mut others).await;
                 }
-                // An agent of an earlier release cannot list the databases, but it can confirm the other changes.
                 publish_in(&cluster, &database, &others, node, changes).await.and(surveyed)
             };
             if let Err(error) = published.await {
@@ -317,6 +310,26 @@ pub(crate) fn expects_quorum(context: &SessionContext, server: &Connection) -> b
             Some(_) => true,
             None => replication.promises_quorum(),
         }
+}
+
+/// Adds the wanted databases that have unpublished properties on `node`.
+///
+/// # Errors
+/// The node does not respond, or cannot publish one of them. The others are added nevertheless.
+async fn add_altered(
+    cluster: &Cluster,
+    node: NodeId,
+    is_wanted: impl Fn(&str) -> bool,
+    names: &mut BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let Some(databases) = &cluster.databases else { return Ok(()) };
+    let wanted = databases.altered(node).await?.into_iter().filter(|it| is_wanted(&it.name));
+    let (closed, open): (Vec<_>, Vec<_>) = wanted.partition(|it| it.refuses_connections);
+    names.extend(open.into_iter().map(|it| it.name));
+    match closed.first() {
+        Some(it) => anyhow::bail!("database \"{}\" does not allow connections", it.name),
+        None => Ok(()),
+    }
 }
 
 /// Roles belong to the main database. An additional database has its own sequences, privileges and role settings.

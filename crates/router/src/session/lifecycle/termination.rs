@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use synapsedb_core::gap::READER_GRACE_MS;
 use synapsedb_core::outcome::CommitStatus;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Checkout, Continuation, Phase, Session};
 use crate::config::Consistency;
@@ -19,9 +19,13 @@ use crate::servers::session_entry::{EndRequest, Termination, draining, killed, p
 use crate::servers::traffic::Flow;
 use crate::session::client::connection_loss::{self, LostConnection};
 use crate::session::commit::endpoint_marker;
+use crate::session::commit::resolution::Resolution;
 use crate::session::listen;
 use crate::session::stop_reason::StopReason;
 use crate::wire::messages::Failure;
+
+/// How long the results of a committed transaction may take to arrive from a former primary.
+const LATE_RESULTS_WAIT: Duration = Duration::from_millis(100);
 
 impl Session {
     /// Handles every stop other than the normal end of a transaction.
@@ -105,17 +109,22 @@ impl Session {
             }
             _ => self.poll_relay(cx, &mut checkout),
         });
-        let reason = tokio::select! {
+        let mut reason = tokio::select! {
             biased;
             stop = ends => Some(stop),
             () = sleep(Duration::from_millis(grace.unwrap_or(0))), if grace.is_some() => None,
             // A failed node will not respond. Its failure may be detected after the change of primary.
             () = routes.failed(node), if matches!(end, EndRequest::PrimaryChanged(_)) => None,
         };
-        self.phase = Phase::Serving;
+        let survives = matches!(end, EndRequest::PrimaryChanged(_)) && !self.context.keeps_server();
         if reason.is_none() {
             checkout.server.io.discard_unsent();
+            self.cancel_at(&checkout.server).await;
+            if survives {
+                reason = Box::pin(self.await_late_results(&mut checkout)).await;
+            }
         }
+        self.phase = Phase::Serving;
         match (reason, end) {
             (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Unsound)
                 if !self.context.keeps_server() =>
@@ -128,9 +137,8 @@ impl Session {
                 Err(self.termination_for(end))
             }
             (Some(other), _) => Box::pin(self.stopped(other, checkout)).await,
-            (None, EndRequest::PrimaryChanged(primary)) if !self.context.keeps_server() => {
+            (None, EndRequest::PrimaryChanged(primary)) if survives => {
                 self.context.entry.settled();
-                self.cancel_at(&checkout.server).await;
                 // A server that had ended would have closed the connection.
                 let hangs = routes.cluster.server_has_failed(node);
                 let lost = Box::pin(self.resolve_loss(checkout, hangs)).await;
@@ -140,7 +148,6 @@ impl Session {
                 ended.map_or(Ok(None), Err)
             }
             (None, _) => {
-                self.cancel_at(&checkout.server).await;
                 let cut = checkout.server.passing > 0;
                 self.close_checkout(checkout);
                 let ended = self.termination_for(end);
@@ -148,6 +155,17 @@ impl Session {
                 Err(if cut { Termination::quietly(ended.by) } else { ended })
             }
         }
+    }
+
+    /// Keeps the connection to a former primary if a commit has been sent behind statements that have not responded.
+    /// The cancel request can come too late, and a successful commit is useless to the client without their results.
+    async fn await_late_results(&mut self, checkout: &mut Checkout) -> Option<StopReason> {
+        let is_due = self.commit.wrapper.lacks_results() || self.commit.requests.lacks_results();
+        let resolution = self.resolution(&checkout.server).filter(|it| is_due && it.is_final())?;
+        let CommitStatus::Committed(_) = resolution.run(false).await else { return None };
+        timeout(LATE_RESULTS_WAIT, std::future::poll_fn(|cx| self.poll_relay(cx, checkout)))
+            .await
+            .ok()
     }
 
     /// Closes the connection after its last transaction. The session ends if it has state that cannot follow it.
@@ -244,12 +262,18 @@ impl Session {
         self.checkout_closed(pool.as_ref(), &flow, since);
     }
 
+    /// The query for the outcome of the commit in progress, if a marker can decide it.
+    fn resolution(&self, server: &Connection) -> Option<Resolution> {
+        let is_undecided = self.completion.publication.may_have_globals();
+        (!is_undecided && !self.commit.wrapper.withholds_commit())
+            .then(|| self.commit.requests.resolution(&self.context, server))?
+    }
+
     /// Closes a connection that was lost or `hangs`, and determines the outcome of its commit, if any.
     async fn resolve_loss(&mut self, checkout: Checkout, hangs: bool) -> LostConnection {
+        let resolution = self.resolution(&checkout.server);
         let Self { context, commit, settings, completion, .. } = self;
         let server = &checkout.server;
-        let mut resolution = commit.requests.resolution(context, server);
-        resolution.take_if(|_| completion.publication.may_have_globals());
         let has_sequences = completion.publication.may_have_sequences();
         let mut lost = LostConnection::new(context, commit, settings, server);
         self.close_checkout(checkout);
@@ -280,8 +304,9 @@ impl Session {
             self.close_checkout(checkout);
             return Err(Termination { by: EndedBy::Killed, last, moves: false });
         }
-        let hides_write = self.commit.marking.may_have_written() && !self.context.route().guarded;
-        if !hides_write && self.client.requeue_read(&self.context, self.settings.traits()) {
+        if !self.commit.marking.hides_write(&self.context)
+            && self.client.requeue_read(&self.context, self.settings.traits())
+        {
             self.statements.named.take_back();
             self.routing.reading.leaves = true;
             tracing::debug!(node = %checkout.server.node(), "retrying a read: {why}");

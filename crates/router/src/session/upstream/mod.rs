@@ -169,19 +169,19 @@ impl<'a> Forwarder<'a, '_> {
         if self.client.inbox.is_passing() {
             return;
         }
-        let is_wrapped = self.commit.wrapper.has_unsent_end();
-        if is_wrapped {
-            self.commit.wrapper.put_end(server, splice.output_at(*at));
-        }
+        let ending_queries = match self.commit.wrapper.has_unsent_end() {
+            true => self.commit.wrapper.put_end(server, splice.output_at(*at)),
+            false => 0,
+        };
         if self.sequences.is_pending()
             && !server.is_bracketed
             && !self.commit.confirmation.may_be_due()
-            && (is_wrapped || self.commit.requests.ends_transaction())
+            && (ending_queries > 0 || self.commit.requests.ends_transaction())
             && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
             && *at == data.len()
         {
-            let readies = server.expected.readies() + usize::from(is_wrapped);
+            let readies = server.expected.readies() + ending_queries;
             self.sequences.pipeline_read(
                 self.context,
                 self.settings,
