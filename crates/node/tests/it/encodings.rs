@@ -22,18 +22,20 @@ const ROWS: &str = "
     insert into keyless values (v()), (v() || 'x');
     do $$ begin execute format('insert into %I default values', v()); end $$";
 
-const CHANGES: [&str; 5] = [
+const CHANGES: [&str; 7] = [
     "update note set body = repeat(v(), 5000) where id = v() || 1",
     "delete from note where id = v() || 2",
     "delete from keyless where body = v() || 'x'",
     "alter table note add initial text default v() || pg_backend_pid()",
     "alter table note add computed text default v() || random()",
+    "do $$ begin execute format('create table %I (id int primary key)', repeat(v(), 10)); end $$",
+    "do $$ begin execute format('drop table %I', repeat(v(), 10)); end $$",
 ];
 
 const DIGEST: &str = "select (select md5(string_agg(n::text, '' order by id)) from note n),
     (select md5(string_agg(body, '')) from keyless),
     md5(query_to_xml(format('select md5(%1$I) from %1$I', v()), true, true, '')::text),
-    (select count(*) from synapsedb.quarantine)";
+    (select count(*) from synapsedb.quarantine), (select count(*) from pg_tables where schemaname = 'public')";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn text_is_replicated_and_repaired_byte_for_byte() {

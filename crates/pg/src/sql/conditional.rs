@@ -4,16 +4,18 @@
 use pg_query::NodeEnum;
 use pg_query::protobuf::{AlterTableType, ParseResult};
 
+use super::long_names::ShortNames;
 use super::{deparse, guarded, mentions, parse};
 use crate::quote;
 
 /// Rewrites `ALTER TABLE … DETACH PARTITION`, also with `CONCURRENTLY` or `FINALIZE`, so that it detaches the
 /// partition whether or not a detach is pending. Other statements are returned unchanged.
 pub fn detaching_in_any_state(sql: &str) -> String {
-    let parsed = mentions(sql, "detach").then(|| guarded(sql, parse).ok()?).flatten();
-    let rewritten = parsed.and_then(|parsed| {
-        let plain = detach_as(parsed.clone(), AlterTableType::AtDetachPartition)?;
-        let finalize = detach_as(parsed, AlterTableType::AtDetachPartitionFinalize)?;
+    let short = mentions(sql, "detach").then(|| ShortNames::of(sql));
+    let rewritten = short.and_then(|short| {
+        let parsed = guarded(&short.sql, parse).ok()??;
+        let plain = short.restore(detach_as(parsed.clone(), AlterTableType::AtDetachPartition)?);
+        let finalize = short.restore(detach_as(parsed, AlterTableType::AtDetachPartitionFinalize)?);
         let handler = format!("execute {}", quote::literal(&finalize));
         Some(with_handler(&plain, "object_not_in_prerequisite_state", &handler))
     });

@@ -18,6 +18,7 @@ mod grants;
 pub mod impact;
 mod keyword;
 mod lexer;
+mod long_names;
 pub mod maintenance;
 pub mod parse_settings;
 pub mod prepared_names;
@@ -49,6 +50,7 @@ pub use dialect::{quoting_later_keywords, with_escape_strings};
 pub use event_trigger::{StatementPosition, fired};
 pub use fallback::mentions;
 pub use grants::without_granted;
+use long_names::ShortNames;
 use pg_query::NodeEnum;
 use pg_query::protobuf::{
     AlterTableStmt, CreateTableAsStmt, IntoClause, Node, ObjectType, ParseResult, SelectStmt,
@@ -117,14 +119,19 @@ pub fn split_accepted(sql: &str) -> Result<Vec<Statement>, SqlError> {
 /// Fails on any other statement, on multiple statements, and on `CREATE TABLE … AS EXECUTE`, whose prepared statement
 /// exists in one session only.
 pub fn without_data(sql: &str) -> Result<String, SqlError> {
-    guarded(sql, without_data_here)
+    let short = ShortNames::of(sql);
+    guarded(&short.sql, without_data_here).map(|rewritten| short.restore(rewritten))
 }
 
 /// Removes `CONCURRENTLY` from `CREATE INDEX`, `DROP INDEX`, `REINDEX` and `ALTER TABLE … DETACH PARTITION`, so that
 /// they can run in a transaction. Anything else, including invalid SQL, is returned unchanged.
 pub fn without_concurrently(sql: &str) -> String {
-    match within(usize::MAX, sql, without_concurrently_here) {
-        Ok(Some(rewritten)) => rewritten,
+    if !fallback::mentions(sql, "concurrently") {
+        return sql.to_owned();
+    }
+    let short = ShortNames::of(sql);
+    match within(usize::MAX, &short.sql, without_concurrently_here) {
+        Ok(Some(rewritten)) => short.restore(rewritten),
         Ok(None) | Err(_) => sql.to_owned(),
     }
 }
@@ -288,9 +295,6 @@ fn into_clause(select: &SelectStmt) -> Option<&IntoClause> {
 }
 
 fn without_concurrently_here(sql: &str) -> Result<Option<String>, SqlError> {
-    if !fallback::mentions(sql, "concurrently") {
-        return Ok(None);
-    }
     let Some(mut parsed) = parse(sql)? else {
         return fallback::without_concurrently(sql).map_err(syntax);
     };
@@ -333,14 +337,15 @@ fn detach_plainly(alter: &mut AlterTableStmt) -> bool {
 
 /// Adds IF EXISTS to a DROP. Any other statement is returned unchanged.
 pub fn dropping_what_exists(sql: &str) -> String {
-    let parsed = guarded(sql, parse).ok().flatten();
+    let short = ShortNames::of(sql);
+    let parsed = guarded(&short.sql, parse).ok().flatten();
     let Some(mut parsed) = parsed.filter(|parsed| parsed.stmts.len() == 1) else {
         return sql.to_owned();
     };
     match first_node_mut(&mut parsed) {
         Some(NodeEnum::DropStmt(drop)) if !drop.missing_ok => {
             drop.missing_ok = true;
-            deparse(&parsed).unwrap_or_else(|_| sql.to_owned())
+            deparse(&parsed).map_or_else(|_| sql.to_owned(), |rewritten| short.restore(rewritten))
         }
         _ => sql.to_owned(),
     }

@@ -274,6 +274,19 @@ proptest! {
 }
 
 #[test]
+fn a_rewrite_keeps_a_name_that_is_too_long_only_in_utf8() {
+    let name = "я".repeat(40);
+    for rewritten in [
+        dropping_what_exists(&format!("drop table {name}, s.\"{name}\"")),
+        without_concurrently(&format!("create index concurrently {name} on t ({name})")),
+        without_data(&format!("create table {name} as select 1 as {name}")).unwrap(),
+        detaching_in_any_state(&format!("alter table t detach partition {name}")),
+    ] {
+        assert_eq!(rewritten.matches(&name).count(), 2, "{rewritten}");
+    }
+}
+
+#[test]
 fn drop_is_rewritten_to_drop_if_exists() {
     for (sql, told) in [
         ("drop table a, b.c cascade", "DROP TABLE IF EXISTS a, b.c CASCADE"),

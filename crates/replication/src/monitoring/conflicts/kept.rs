@@ -34,7 +34,7 @@ pub(super) async fn export(
 ) -> Result<Vec<(i64, String)>> {
     let client = node.sql("conflicts").await?;
     let rows = client.query(include_str!("sql/export_kept.sql"), &[&after, &id]).await?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    Ok(rows.iter().map(|row| (row.get(0), client.portable_sql(row.get(1)))).collect())
 }
 
 /// Releases the row of conflict `id`, or all rows, and returns their number.
