@@ -1,9 +1,10 @@
 -- For each session of one router (process ID, age in seconds, closed by the router), returns whether it exists and
 -- whether this statement terminates it. No session is terminated while it is executing or committing. The router may
--- still return to the sessions that it has not closed, so they are terminated only if another session waits for one
--- that the router has left idle. Those in the lock queue, which would block next, are then terminated too.
+-- still return to the sessions that it has not closed, so they are terminated only if one that it has left idle is in
+-- the way: it blocks a session, or has locks that sessions can test without waiting. Those in a lock queue, which would
+-- block next, are then terminated too.
 with named as materialized (
-    select n.place, n.is_closed, a.pid, a.wait_event_type,
+    select n.place, n.is_closed, a.pid, a.wait_event_type, a.backend_xid is not null as may_lock_rows,
         a.wait_event_type = 'Client'
             and coalesce(a.state_change, a.backend_start) < pg_catalog.clock_timestamp() - interval '250 ms'
             as is_left_alone
@@ -13,9 +14,10 @@ with named as materialized (
         and a.backend_start < pg_catalog.clock_timestamp() - pg_catalog.make_interval(secs => n.age_s - 1)
 ), in_the_way as materialized (
     select pid, is_left_alone from named
-    where wait_event_type in ('Client', 'Lock') and pid in (
-        select pg_catalog.unnest(pg_catalog.pg_blocking_pids(w.pid)) from pg_catalog.pg_stat_activity w
-        where w.wait_event_type = 'Lock' and exists (select from named where is_left_alone))
+    where wait_event_type in ('Client', 'Lock') and exists (select from named where is_left_alone) and (may_lock_rows
+        or pid in (select pid from pg_catalog.pg_locks where locktype = 'advisory')
+        or pid in (select pg_catalog.unnest(pg_catalog.pg_blocking_pids(w.pid)) from pg_catalog.pg_stat_activity w
+            where w.wait_event_type = 'Lock'))
 )
 select pid is not null,
     case when is_closed and is_left_alone

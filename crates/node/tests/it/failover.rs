@@ -353,7 +353,10 @@ async fn only_the_locks_held_by_clients_of_a_lost_node_are_released() {
     let (holder, queued, harmless) =
         tokio::join!(endpoint.session(), endpoint.session(), endpoint.session());
     let direct = server.session().await;
-    harmless.rows("begin; insert into counted values (2, 20)").await.unwrap();
+    harmless.rows("begin; select count(*) from counted").await.unwrap();
+    // Clients with SKIP LOCKED or NOWAIT never wait for such a lock.
+    let unawaited = endpoint.session().await;
+    unawaited.rows("begin; insert into counted values (3, 30)").await.unwrap();
     queued.rows("begin").await.unwrap();
     holder.rows(&format!("begin; {COUNT}")).await.unwrap();
     direct.rows("select pg_advisory_lock(1)").await.unwrap();
@@ -370,7 +373,8 @@ async fn only_the_locks_held_by_clients_of_a_lost_node_are_released() {
     // The session may have acquired the lock before it was terminated.
     assert!(answer.is_err() || queued.rows("commit").await.is_err());
     assert!(holder.rows("commit").await.is_err());
-    harmless.rows("commit").await.unwrap();
+    assert!(unawaited.rows("commit").await.is_err());
+    harmless.rows("insert into counted values (2, 20); commit").await.unwrap();
     cluster.all_show("select v from counted order by n", &["1", "20"]).await;
     says(&cluster, &["history"], "terminated sessions that node 3 had abandoned on node 1").await;
 }
