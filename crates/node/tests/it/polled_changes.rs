@@ -61,6 +61,13 @@ async fn commands_that_are_read_from_a_table_are_published_before_the_response()
     let setup = "create sequence ticket; create table command (text text); create table queued (n int);
         create function run() returns int language plpgsql as $$ declare next text; begin
             for next in table command loop execute next; end loop; return 1; end $$;
+        create table job (n int);
+        create function start() returns trigger language plpgsql as $$ begin
+            execute format('create role %I', 'stored_' || new.n); perform setval('ticket', new.n * 10000000);
+            return null; end $$;
+        create trigger start after insert on job for each row execute function start();
+        create function add_to(name text, n int) returns void language plpgsql
+            as $$ begin execute format('insert into %I values ($1)', name) using n; end $$;
         create procedure run_and_commit() language plpgsql as $$ begin perform run(); commit; end $$";
     endpoint.sql(setup).await;
     let deferred = "create function later() returns trigger language plpgsql
@@ -74,6 +81,7 @@ async fn commands_that_are_read_from_a_table_are_published_before_the_response()
         vec![extended],
         vec![q("begin"), q("select run()"), q("commit")],
         vec![q("call run_and_commit()")],
+        vec![q("select add_to('job', 5)")],
         vec![q(deferred), q("insert into queued values (1)")],
     ]) {
         let commands = format!(

@@ -78,7 +78,14 @@ impl Examination {
 
     /// Whether the statement is known to run no code that ends a transaction.
     pub(super) fn is_atomic(&self) -> bool {
-        !self.is_provisional && !self.effects.has(&[Effect::Commits, Effect::Unknown])
+        !self.is_provisional
+            && !self.defines()
+            && !self.effects.has(&[Effect::Commits, Effect::Unknown])
+    }
+
+    /// Whether the statement may change the code that later statements run.
+    pub(super) fn defines(&self) -> bool {
+        self.traits.has(Flags::DEFINES) || self.effects.has(&[Effect::DefinesProcedure])
     }
 
     /// Whether the statement is known to leave state that can pin the session.
@@ -111,12 +118,16 @@ impl SessionEffects {
         self.rejected_at.is_some() || self.exist(any)
     }
 
-    /// The effects of code for which only the server can report what must be published.
-    pub(super) fn hidden(&self) -> &'static [Effect] {
-        match self.catalog.snapshot().catalog.has_short_sequences() {
-            true => &[Effect::Unknown, Effect::DrawsAny],
-            false => &[Effect::Unknown],
-        }
+    /// Whether only the server can report what code with these effects has left to publish.
+    pub(super) fn hides_changes(&self, effects: &Effects) -> bool {
+        effects.has(&[Effect::Unknown, Effect::MayHideChanges])
+            || effects.has(&[Effect::DrawsAny])
+                && self.catalog.snapshot().catalog.has_short_sequences()
+    }
+
+    /// Whether such code can run during a commit.
+    pub(super) fn hides_deferred_changes(&self) -> bool {
+        self.catalog.snapshot().catalog.deferred().is_some_and(|it| self.hides_changes(it))
     }
 
     /// Whether a trigger on the current node can have one of these effects during a commit.
@@ -437,6 +448,7 @@ pub(super) fn traits_of(effects: &Effects) -> Flags {
         (effects.has(&[Effect::Holds, Effect::Unknown]), Flags::MAY_HOLD),
         (effects.has(&[Effect::Releases]), Flags::MAY_RELEASE),
         (effects.has(&[Effect::SetsScope]), Flags::SETS_SCOPE),
+        (effects.has(&[Effect::DefinesProcedure]), Flags::DEFINES),
     ] {
         if applies {
             traits |= added;

@@ -193,6 +193,12 @@ async fn a_hidden_block_does_not_change_the_response_to_a_utility_statement() {
     let endpoint = bank.endpoint(primary);
     let schema = "create procedure fail() language plpgsql as $$ begin call pay(); raise 'no'; end $$;
         create table parent (id int primary key); create table child (id int references parent initially deferred);
+        create procedure forget() language plpgsql as $$ begin call pay(); deallocate all; end $$;
+        create procedure with_helper() language plpgsql as $$ begin
+            create procedure helper() language plpgsql as 'begin call pay(); commit; end';
+            call helper(); drop procedure helper; end $$;
+        create function upgrade() returns void language plpgsql as $$ begin
+            create or replace procedure changing() language plpgsql as 'begin call pay(); commit; end'; end $$;
         create procedure orphan() language sql as 'insert into child values (1)';
         create procedure doubled(inout n int) language plpgsql as $$ begin call pay(); n := 2 * n; end $$";
     endpoint.sql(schema).await;
@@ -216,8 +222,12 @@ async fn a_hidden_block_does_not_change_the_response_to_a_utility_statement() {
         &[BLOCK, "commit"],
         &[&atomic, "call changing()"],
         &["call changing()"],
-        &[&committing],
+        &[&committing, "call changing()"],
         &["call changing()"],
+        &[&atomic],
+        &["select upgrade()", "call changing()"],
+        &["call with_helper()"],
+        &["call forget()"],
     ] {
         let steps = [batch(texts), pipeline(texts), q(&texts.join(";"))];
         for (form, step) in steps.iter().enumerate() {

@@ -116,6 +116,9 @@ impl Analysis {
                 let creates_table =
                     name == "create" && tokens.is(tokens.skip(at + 1, &["unlogged"]), &["table"]);
                 self.effects.insert_if(creates_table, E::CreatesTable);
+                let defines =
+                    tokens.is(at, &["create", "replace"]) && tokens.is(at + 1, &["procedure"]);
+                self.effects.insert_if(defines, E::DefinesProcedure);
             }
             match name.as_str() {
                 "into" | "copy" => self.refer(Access::Insert, &target()),
@@ -368,6 +371,8 @@ impl Analysis {
         let is_permanent = matches!(text(&table["relpersistence"]), "p" | "u")
             && !is_temporary_schema(text(&table["schemaname"]));
         self.effects.insert_if(is_permanent, E::CreatesTable);
+        let is_procedure = kind == "CreateFunctionStmt" && fields["is_procedure"] == true;
+        self.effects.insert_if(is_procedure, E::DefinesProcedure);
         if kind == "CreateTrigStmt" && fields["deferrable"] == true {
             // No catalog contains the trigger yet.
             self.effects.insert(&[E::DefersCode, E::SuppressesWarnings]);

@@ -350,6 +350,8 @@ fn generalized(effects: &Effects) -> Effects {
         Effect::UsesVariables,
     ]);
     // A single table must not make the commits of all such triggers wait for the agent or raise a warning.
+    let hides_changes = general.has(&[Effect::SetsSequence, Effect::ChangesGlobals]);
+    general.insert_if(hides_changes, Effect::MayHideChanges);
     general.remove(&[
         Effect::SetsSequence,
         Effect::ChangesGlobals,

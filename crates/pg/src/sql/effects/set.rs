@@ -77,6 +77,10 @@ pub enum Effect {
     SetsSequence,
     /// Changes a role, a database, a tablespace or another object for which no event trigger fires.
     ChangesGlobals,
+    /// Writes to a table with a computed name, and some table's triggers have `SetsSequence` or `ChangesGlobals`.
+    MayHideChanges,
+    /// Creates or replaces a procedure, which no catalog contains yet.
+    DefinesProcedure,
     /// Creates a table that is not temporary.
     CreatesTable,
     /// Creates, changes or removes a large object.
@@ -211,6 +215,8 @@ impl Effects {
             E::SetsAnySequence,
             E::SetsSequence,
             E::ChangesGlobals,
+            E::MayHideChanges,
+            E::DefinesProcedure,
             E::CreatesTable,
             E::WritesLargeObject,
             E::DefersCode,

@@ -14,6 +14,8 @@ macro_rules! marker {
 }
 
 pub(super) const OUTCOME_MARKER: &str = marker!(include_str!("outcome_marker.sql"));
+/// Its parameters, as in a Parse message: text and boolean.
+pub(super) const OUTCOME_MARKER_TYPES: &[u8] = b"\0\x02\0\0\0\x19\0\0\0\x10";
 pub(super) const ENDPOINT_MARKER: &str = marker!(include_str!("endpoint_marker.sql"));
 /// For a transaction that needs no marker.
 pub(super) const GUARD: &str = marker!("select\n");

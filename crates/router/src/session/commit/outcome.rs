@@ -13,7 +13,9 @@ use synapsedb_core::unanswered::Requests;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER, PROBE};
+use super::marker_sql::{
+    ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER, OUTCOME_MARKER_TYPES, PROBE,
+};
 use super::resolution::Resolution;
 use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
@@ -123,9 +125,7 @@ impl Markers {
     /// The statement that writes a marker.
     pub(crate) fn statement(&self, statements: &Statements) -> Rc<Statement> {
         let made = self.statement.get_or_init(|| {
-            // Two parameters, of types text and boolean.
-            let types = b"\0\0\x02\0\0\0\x19\0\0\0\x10";
-            let body = [OUTCOME_MARKER.as_bytes(), types].concat();
+            let body = [OUTCOME_MARKER.as_bytes(), b"\0", OUTCOME_MARKER_TYPES].concat();
             statements.of_one(&body, StatementInfo::default())
         });
         Rc::clone(made)

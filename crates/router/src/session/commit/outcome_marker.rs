@@ -12,6 +12,7 @@ use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::endpoint_marker::Plan;
+use super::marker_sql::{OUTCOME_MARKER, OUTCOME_MARKER_TYPES};
 use super::outcome::{CommitKind, PendingCommit};
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
@@ -19,12 +20,10 @@ use crate::session::completion::publication::expects_quorum;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::put_message;
 
-/// The traits that make an autocommit write span several transactions, or that drop the marker's statement.
-const NOT_PLAIN: Flags = Flags::UTILITY
-    .with(Flags::BEGIN)
-    .with(Flags::END)
-    .with(Flags::MAY_RELEASE)
-    .with(Flags::SEVERAL);
+/// The traits that can make an autocommit write span several transactions.
+const NOT_PLAIN: Flags = Flags::UTILITY.with(Flags::BEGIN).with(Flags::END).with(Flags::SEVERAL);
+
+const FLUSH: &[u8] = b"H\0\0\0\x04";
 
 pub(crate) const WROTE: Flags = Flags::WRITES.with(Flags::CALLS);
 
@@ -37,8 +36,7 @@ impl Forwarder<'_, '_> {
         // If an outstanding request has failed, the marker fails too, and its error is hidden. But that request must
         // not end the transaction, because the marker of a later transaction does not show its outcome.
         let expected = &self.server.expected;
-        let one = expected.is_settled()
-            || !expected.is_copying() && !before.has(Flags::END.with(Flags::MAY_RELEASE));
+        let one = expected.is_settled() || !expected.is_copying() && !before.has(Flags::END);
         commits && in_block && one && self.may_mark()
     }
 
@@ -116,9 +114,8 @@ impl Forwarder<'_, '_> {
         // precede the probe, which waits for the Execute.
         let commits = traits.has(Flags::COMMITS) && portal.is_empty() && !self.must_probe();
         let failed = self.server.status == b'E';
-        let releases = self.settings.traits().has(Flags::MAY_RELEASE);
         let settled = self.server.expected.is_settled();
-        if is_first && commits && settled && !failed && !releases && self.may_mark() {
+        if is_first && commits && settled && !failed && self.may_mark() {
             self.mark(CommitKind::Commit { chains: traits.has(Flags::BEGIN) });
             self.note_commit_point();
             traits.remove(Flags::COMMITS);
@@ -178,30 +175,34 @@ impl Forwarder<'_, '_> {
     /// Inserts the marker before the current message.
     fn mark(&mut self, kind: CommitKind) {
         self.commit.confirmation.note_marked(&self.settings.effects);
-        let statement = self.context.worker.markers.statement(&self.context.worker.statements);
         self.query_hidden_changes();
-        self.ensure(&statement);
         let follows_statements = self.commit.requests.executes() > 0 || self.may_hide_changes();
         let id = self.track(kind);
-        let out = self.splice.output_at(self.at);
         if kind == CommitKind::Write {
             // The server then reports the row count before it commits, rather than with the commit.
-            out.put_slice(b"H\0\0\0\x04");
+            self.splice.output_at(self.at).put_slice(FLUSH);
         }
-        // The response to this Close signals that the following messages respond to the marker.
-        put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
         // Two parameters in text format, of 33 bytes and of one.
         let is_endpoint = self.context.marks_endpoint();
         let rest = if is_endpoint { b" \0\0\0\x01t\0\0" } else { b" \0\0\0\x01f\0\0" };
-        let parameter = b"\0\0\0\x02\0\0\0\x21";
-        let (name, digits) = (&statement.name[..], id.digits());
-        put_message(out, b'B', &[b"\0", name, b"\0", parameter, &digits, rest]);
-        out.put_slice(b"E\0\0\0\x09\0\0\0\0\0");
+        let (start, digits) = (b"\0\0\0\x02\0\0\0\x21", id.digits());
+        if self.may_prepare_hidden() {
+            let statement = self.context.worker.markers.statement(&self.context.worker.statements);
+            self.ensure(&statement);
+            let out = self.splice.output_at(self.at);
+            // The response to this Close signals that the following messages respond to the marker.
+            put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
+            put_message(out, b'B', &[b"\0", &statement.name, b"\0", start, &digits, rest]);
+            out.put_slice(b"E\0\0\0\x09\0\0\0\0\0");
+            self.server.expected.marker();
+        } else {
+            let values = [&start[..], &digits, rest].concat();
+            self.run_once_with(OUTCOME_MARKER.as_bytes(), OUTCOME_MARKER_TYPES, &values);
+        }
         if matches!(kind, CommitKind::Commit { .. }) && follows_statements {
             // The responses to those statements then precede the commit.
-            out.put_slice(b"H\0\0\0\x04");
+            self.splice.output_at(self.at).put_slice(FLUSH);
         }
-        self.server.expected.marker();
     }
 
     /// Records that the current request has a marker, and returns its ID.

@@ -52,7 +52,7 @@ impl Forwarder<'_, '_> {
 
     /// Whether the input has a Sync, and all statements from the current message up to it can run in a block.
     fn is_rest_of_batch_atomic(&self) -> bool {
-        let mut parsed = Vec::new();
+        let (mut parsed, mut is_defined) = (Vec::new(), self.settings.traits().has(Flags::DEFINES));
         for (tag, body) in messages_of(&self.data[self.at..]) {
             let statement = match tag {
                 b'S' => return true,
@@ -68,21 +68,18 @@ impl Forwarder<'_, '_> {
                 },
                 _ => None,
             };
-            if !statement.is_some_and(|(text, traits)| self.is_atomic(text, traits)) {
+            let Some((text, traits)) = statement else { return false };
+            let (shape, effects) = (Shape::of(text), &self.settings.effects);
+            let found = effects.examine(&self.context.worker, self.statements, text, traits);
+            let is_atomic = match shape.runs_routine {
+                true => found.is_atomic() && !is_defined,
+                false => shape.commits == Commits::AtEnd && !shape.copies_in,
+            };
+            if !is_atomic {
                 return false;
             }
+            is_defined |= found.defines();
         }
         false
-    }
-
-    /// Whether a statement commits only at its end, and behaves the same in a block.
-    fn is_atomic(&self, text: &[u8], traits: Flags) -> bool {
-        let (shape, effects) = (Shape::of(text), &self.settings.effects);
-        match shape.runs_routine {
-            true => {
-                effects.examine(&self.context.worker, self.statements, text, traits).is_atomic()
-            }
-            false => shape.commits == Commits::AtEnd && !shape.copies_in,
-        }
     }
 }

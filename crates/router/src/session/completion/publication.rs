@@ -67,12 +67,12 @@ impl Publication {
     /// Records the current statement, which is about to run. Returns whether the transaction has such changes.
     pub(super) fn note_statement(&mut self, settings: &ClientSettings) -> bool {
         let current = settings.effects.current();
-        let is_hidden = current.effects.has(&[Effect::Unknown, Effect::DrawsAny])
-            && current.effects.has(settings.effects.hidden());
-        if is_hidden || current.is_stale && current.traits.has(Flags::CALLS) {
+        if settings.effects.hides_changes(&current.effects)
+            || current.is_stale && current.traits.has(Flags::CALLS)
+        {
             self.note_unexamined();
-            self.pending().has_deferred_code |= current.traits.has(Flags::WRITES)
-                && settings.effects.are_deferred(settings.effects.hidden());
+            self.pending().has_deferred_code |=
+                current.traits.has(Flags::WRITES) && settings.effects.hides_deferred_changes();
         }
         if current.effects.has(&[Effect::ChangesGlobals]) {
             self.pending().note_any_global();
