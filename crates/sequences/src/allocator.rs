@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use synapsedb_core::ids::{Epoch, NodeId};
 use synapsedb_core::lsn::Lsn;
-use synapsedb_core::sequence::{Allocation, Cluster, Plan, Reservation, values_max};
+use synapsedb_core::sequence::{Allocation, Cluster, Plan, Reservation, Run, values_max};
 use synapsedb_core::state::MemberStatus;
 use synapsedb_replica::this_node::ThisNode;
 
@@ -112,10 +112,7 @@ impl Allocator {
     }
 
     pub(super) async fn server(&mut self) -> Result<Arc<Server>> {
-        match self.server.as_ref().filter(|server| !server.is_closed()) {
-            Some(server) => Ok(server.clone()),
-            None => Ok(self.server.insert(Arc::new(Server::connect(&self.node).await?)).clone()),
-        }
+        Server::reuse(&mut self.server, &self.node).await
     }
 
     pub(super) async fn view(&mut self, primary: Option<NodeId>) -> Result<ClusterView> {
@@ -194,11 +191,13 @@ impl Allocator {
         of.last_possible(values_max(sequence.cache, self.unchecked_bytes?))
     }
 
-    /// Takes one step for the `selected` sequences, or for all. Returns those that must be checked again.
+    /// Takes one step for the `selected` sequences, or for all. Returns those that must be checked again, and adds
+    /// the runs of the others to `reserved`.
     pub(super) async fn announce(
         &mut self,
         selected: Option<&[u32]>,
         primary: Option<NodeId>,
+        reserved: &mut BTreeMap<u32, Run>,
     ) -> Result<Vec<u32>> {
         let server = self.server().await?;
         let mut scan = server.scan(selected).await?;
@@ -209,6 +208,8 @@ impl Allocator {
         let changed = self.check(&scan.sequences, primary, Extent::All).await?.changed;
         let is_recorded = self.check_undivided(&scan.sequences, primary).await?;
         ensure!(is_recorded, "could not record the position of a sequence");
+        let settled = scan.sequences.iter().filter(|sequence| !changed.contains(&sequence.oid));
+        reserved.extend(settled.filter_map(|it| Some((it.oid, it.free_run(&self.node)?))));
         // Other transactions can lock unrelated sequences for a long time.
         scan.locked.retain(|oid| selected.is_some_and(|oids| oids.contains(oid)));
         Ok([changed, scan.locked].concat())

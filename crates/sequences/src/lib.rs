@@ -2,9 +2,10 @@
 //! chooses the range.
 //!
 //! **Layers:** `installed` ·
-//! `server` ← `overruns` ← `allocator` ← `used_values` ← `handover`
+//! `server` ← `confirmed_runs` · `overruns` ← `allocator` ← `used_values` ← `handover`
 
 mod allocator;
+mod confirmed_runs;
 mod handover;
 pub mod installed;
 mod overruns;
@@ -24,6 +25,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::allocator::{Allocator, Extent};
+use self::confirmed_runs::ConfirmedRuns;
+pub use self::confirmed_runs::ReservedRuns;
 use self::overruns::Overruns;
 
 /// The interval between checks of the sequences that advance quickly.
@@ -40,6 +43,7 @@ pub struct Sequences {
     recent: Arc<RecentWrites>,
     allocator: Mutex<Allocator>,
     overruns: Arc<Overruns>,
+    confirmed: ConfirmedRuns,
     /// Runs handovers, which must not be canceled while they hold a lock in the server.
     runtime: tokio::runtime::Handle,
 }
@@ -49,7 +53,8 @@ impl Sequences {
     pub fn new(recent: Arc<RecentWrites>) -> Arc<Self> {
         let overruns = Arc::<Overruns>::default();
         let allocator = Mutex::new(Allocator::new(recent.node.clone(), overruns.clone()));
-        Arc::new(Self { recent, allocator, overruns, runtime: tokio::runtime::Handle::current() })
+        let (confirmed, runtime) = (ConfirmedRuns::default(), tokio::runtime::Handle::current());
+        Arc::new(Self { recent, allocator, overruns, confirmed, runtime })
     }
 
     /// The warnings about recent range overruns.
@@ -133,21 +138,34 @@ impl Sequences {
     ///
     /// # Errors
     /// The server cannot be reached, or a sequence remains locked.
-    pub async fn announce(&self, mut selected: Option<Vec<u32>>) -> Result<()> {
+    pub async fn announce(&self, mut selected: Option<Vec<u32>>) -> Result<ReservedRuns> {
+        let mut reserved =
+            ReservedRuns { epoch: self.recent.node.raft.state().epoch, ..Default::default() };
         let mut deadline = None;
         loop {
             let mut allocator = self.allocator.lock().await;
             let primary = self.primary(&mut allocator);
-            let pending = allocator.announce(selected.as_deref(), primary).await?;
+            let pending =
+                allocator.announce(selected.as_deref(), primary, &mut reserved.runs).await?;
             drop(allocator);
             if pending.is_empty() {
-                return Ok(());
+                return Ok(reserved);
             }
             if Instant::now() > *deadline.get_or_insert(Instant::now() + ANNOUNCEMENT_TIMEOUT) {
                 bail!("another transaction has locked a sequence");
             }
             selected = Some(pending);
         }
+    }
+
+    /// Records that a quorum has stored the reservations of an announcement.
+    pub async fn note_confirmed(&self, reserved: ReservedRuns) {
+        self.confirmed.add(reserved).await;
+    }
+
+    /// Whether a quorum is known to have reservations for the current positions of these sequences.
+    pub async fn are_confirmed(&self, oids: &[u32]) -> bool {
+        self.confirmed.contain(&self.recent.node, oids).await.unwrap_or(false)
     }
 
     async fn check_busy(&self, busy: &[u32]) -> Result<()> {

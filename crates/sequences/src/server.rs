@@ -1,6 +1,7 @@
 //! Reads and moves the sequences of the local server.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
@@ -66,6 +67,11 @@ impl Sequence {
     pub(super) fn local(&self) -> LocalState {
         let Self { run, value, is_called, is_distributed, .. } = *self;
         LocalState { run, value, is_called, is_distributed }
+    }
+
+    /// The run within which the sequence can take any value without an announcement.
+    pub(super) fn free_run(&self, node: &ThisNode) -> Option<Run> {
+        self.run.filter(|_| self.is_called && !self.is_distributed && self.layout(node).is_some())
     }
 
     /// The value before the next one.
@@ -161,12 +167,22 @@ fn node_column(reservation: &Reservation) -> i32 {
 pub(super) struct Server(Client);
 
 impl Server {
-    pub(super) async fn connect(node: &ThisNode) -> Result<Self> {
-        Ok(Self(node.sql_with("sequences", &SETTINGS).await?))
+    /// The session in `slot`, or a new one if that is closed.
+    pub(super) async fn reuse(slot: &mut Option<Arc<Self>>, node: &ThisNode) -> Result<Arc<Self>> {
+        match slot.as_ref().filter(|server| !server.0.is_closed()) {
+            Some(server) => Ok(server.clone()),
+            None => Ok(slot
+                .insert(Arc::new(Self(node.sql_with("sequences", &SETTINGS).await?)))
+                .clone()),
+        }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
-        self.0.is_closed()
+    /// Whether each sequence has last returned a value of its run. False if one is locked or missing.
+    pub(super) async fn are_within(&self, oids: &[u32], runs: &[Run]) -> Result<bool> {
+        let (lows, highs): (Vec<_>, Vec<_>) = runs.iter().copied().unzip();
+        let sql = include_str!("sql/within_runs.sql");
+        let row = self.0.query_one_again(sql, &[&oids, &lows, &highs]).await;
+        Ok(unless_refused(row)?.is_some_and(|row| row.get(0)))
     }
 
     /// Reads the `selected` sequences, or all.

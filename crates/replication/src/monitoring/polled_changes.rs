@@ -79,13 +79,26 @@ pub(super) async fn publish(
 }
 
 async fn publish_locally(parts: &Subsystems, changes: &PolledChanges) -> Result<()> {
-    let selected = (!changes.any_sequence).then(|| changes.sequences.iter().copied().collect());
-    let announced =
-        if changes.has_sequences() { parts.sequences.announce(selected).await } else { Ok(()) };
+    let sequences = &parts.sequences;
+    let selected =
+        (!changes.any_sequence).then(|| Vec::from_iter(changes.sequences.iter().copied()));
+    if let Some(oids) = selected.as_ref().filter(|_| !changes.globals)
+        && sequences.are_confirmed(oids).await
+    {
+        return Ok(());
+    }
+    let announced = match changes.has_sequences() {
+        true => sequences.announce(selected).await.map(Some),
+        false => Ok(None),
+    };
     let published =
         if changes.globals { publish_globals(parts, changes.owners).await } else { Ok(()) };
     // One locked object must not keep the other changes from being confirmed.
-    confirm(parts).await.and(published).and(announced)
+    confirm(parts).await.and(published)?;
+    if let Some(reserved) = announced? {
+        sequences.note_confirmed(reserved).await;
+    }
+    Ok(())
 }
 
 async fn publish_globals(parts: &Subsystems, with_owners: bool) -> Result<()> {
