@@ -179,10 +179,6 @@ fn first_node(parsed: ParseResult) -> Option<NodeEnum> {
     parsed.stmts.into_iter().next()?.stmt?.node
 }
 
-fn first_node_mut(parsed: &mut ParseResult) -> Option<&mut NodeEnum> {
-    parsed.stmts.first_mut()?.stmt.as_mut()?.node.as_mut()
-}
-
 /// The value of a `String` node.
 fn string(node: &Node) -> Option<&str> {
     let Some(NodeEnum::String(string)) = &node.node else { return None };
@@ -337,18 +333,22 @@ fn detach_plainly(alter: &mut AlterTableStmt) -> bool {
 
 /// Adds IF EXISTS to a DROP. Any other statement is returned unchanged.
 pub fn dropping_what_exists(sql: &str) -> String {
-    let short = ShortNames::of(sql);
-    let parsed = guarded(&short.sql, parse).ok().flatten();
-    let Some(mut parsed) = parsed.filter(|parsed| parsed.stmts.len() == 1) else {
-        return sql.to_owned();
+    /// As in DROP TEXT SEARCH CONFIGURATION.
+    const LEADING_WORDS_MAX: usize = 4;
+    let is_conditional = |sql: &str| {
+        let parsed = guarded(sql, parse).ok().flatten().filter(|parsed| parsed.stmts.len() == 1)?;
+        let NodeEnum::DropStmt(drop) = first_node(parsed)? else { return None };
+        Some(drop.missing_ok)
     };
-    match first_node_mut(&mut parsed) {
-        Some(NodeEnum::DropStmt(drop)) if !drop.missing_ok => {
-            drop.missing_ok = true;
-            deparse(&parsed).map_or_else(|_| sql.to_owned(), |rewritten| short.restore(rewritten))
-        }
-        _ => sql.to_owned(),
+    if is_conditional(sql) != Some(false) {
+        return sql.to_owned();
     }
+    // The rest stays verbatim, because the deparser omits the quotes of some names.
+    let tokens = tokens::Tokens::of(sql.as_bytes());
+    (2..=LEADING_WORDS_MAX.min(tokens.len()))
+        .map(|at| tokens.edited([(at..at, " IF EXISTS".to_owned())]))
+        .find(|edited| is_conditional(edited) == Some(true))
+        .unwrap_or_else(|| sql.to_owned())
 }
 
 fn deparse(parsed: &ParseResult) -> Result<String, SqlError> {

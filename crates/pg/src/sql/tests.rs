@@ -289,19 +289,12 @@ fn a_rewrite_keeps_a_name_that_is_too_long_only_in_utf8() {
 #[test]
 fn drop_is_rewritten_to_drop_if_exists() {
     for (sql, told) in [
-        ("drop table a, b.c cascade", "DROP TABLE IF EXISTS a, b.c CASCADE"),
-        (
-            "drop collation test0, s.test11, test5",
-            "DROP COLLATION IF EXISTS test0, s.test11, test5",
-        ),
-        ("drop function f(int), s.g", "DROP FUNCTION IF EXISTS f(int), s.g"),
-        ("drop trigger t on s.a", "DROP TRIGGER IF EXISTS t ON s.a"),
-        ("drop type s.t", "DROP TYPE IF EXISTS s.t"),
-        ("drop aggregate a(*)", "DROP AGGREGATE IF EXISTS a(*)"),
-        ("drop operator class s.o using btree", "DROP OPERATOR CLASS IF EXISTS s.o USING btree"),
-        ("drop cast (text as int)", "DROP CAST IF EXISTS (text AS int)"),
-        ("drop policy p on s.t", "DROP POLICY IF EXISTS p ON s.t"),
-        ("drop schema s, t", "DROP SCHEMA IF EXISTS s, t"),
+        ("drop table a, b.c cascade", "drop table IF EXISTS a, b.c cascade"),
+        ("drop function f(\"from\" date), s.g", "drop function IF EXISTS f(\"from\" date), s.g"),
+        ("drop operator class s.o using btree", "drop operator class IF EXISTS s.o using btree"),
+        ("drop cast(text as int)", "drop cast IF EXISTS(text as int)"),
+        ("drop /* it */ index concurrently i", "drop /* it */ index concurrently IF EXISTS i"),
+        ("drop table if exists a", "drop table if exists a"),
         ("drop owned by r", "drop owned by r"),
     ] {
         assert_eq!(dropping_what_exists(sql), told);
