@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use synapsedb_dev::Cluster;
 use synapsedb_dev::client::Server;
+use synapsedb_dev::{Cluster, eventually};
 
+use crate::NOTICED;
 use crate::not_replicated::{psql, superuser};
 use crate::orphans::bank::{Bank, deposit};
 use crate::router_transparency::script::{bind, execute, parse, q, sync, x};
@@ -82,6 +83,7 @@ async fn commands_that_are_read_from_a_table_are_published_before_the_response()
         vec![q("begin"), q("select run()"), q("commit")],
         vec![q("call run_and_commit()")],
         vec![q("select add_to('job', 5)")],
+        vec![q("prepare add as insert into job values ($1)"), q("execute add (6)")],
         vec![q(deferred), q("insert into queued values (1)")],
     ]) {
         let commands = format!(
@@ -150,15 +152,42 @@ async fn values_of_a_short_sequence_with_a_computed_name_are_reserved_before_the
     let setup =
         "create sequence ticket maxvalue 1000000; create table names (name) as values ('ticket');
         create function draw() returns bigint language sql
-            as 'select max(nextval(name)) from names, generate_series(1, 260000)'";
+            as 'select max(nextval(name)) from names, generate_series(1, 260000)';
+        create table invoice (number text default 'N' || nextval('tick' || 'et'), n int)";
     endpoint.sql(setup).await;
-    for _ in 0..3 {
-        let drawn = endpoint.value("select draw()").await;
+    let load =
+        "with new as (insert into invoice (n) select generate_series(1, 20000) returning number)
+        select max(substr(number, 2)::int) from new";
+    endpoint.sql("select max(nextval('ticket')) from generate_series(1, 200000)").await;
+    for sql in [load, "select draw()", "select draw()"] {
+        let drawn = endpoint.value(sql).await;
         let reserved = format!(
             "select max(upto) >= {drawn} from synapsedb.sequence_taken where sequence_name = 'ticket'"
         );
         assert_eq!(observer.rows(&reserved).await.unwrap(), ["t"], "{drawn}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn values_within_a_confirmed_range_need_no_second_commit() {
+    let bank = Bank::start(3, |_| {}).await;
+    let primary = bank.primary(bank.node(1)).await;
+    let session = bank.endpoint(primary).session().await;
+    let setup = "create table visit (id smallserial primary key, page serial);
+        create function run(command text) returns void language plpgsql as 'begin execute command; end'";
+    session.rows(setup).await.unwrap();
+    let last =
+        "select max(query_start) from pg_stat_activity where query ~ '^-- Commits a message'";
+    let server = primary.agent_server();
+    // The server's counters of the setup cause needless confirmations for a while.
+    eventually("ten commits need no confirmation", NOTICED, async || {
+        let before = server.value(last).await;
+        for _ in 0..10 {
+            session.rows("select run('insert into visit default values')").await.unwrap();
+        }
+        (!before.is_empty() && before == server.value(last).await).then_some(()).ok_or(before)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

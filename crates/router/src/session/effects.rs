@@ -78,14 +78,7 @@ impl Examination {
 
     /// Whether the statement is known to run no code that ends a transaction.
     pub(super) fn is_atomic(&self) -> bool {
-        !self.is_provisional
-            && !self.defines()
-            && !self.effects.has(&[Effect::Commits, Effect::Unknown])
-    }
-
-    /// Whether the statement may change the code that later statements run.
-    pub(super) fn defines(&self) -> bool {
-        self.traits.has(Flags::DEFINES) || self.effects.has(&[Effect::DefinesProcedure])
+        !self.is_provisional && !self.effects.has(&[Effect::Commits, Effect::Unknown])
     }
 
     /// Whether the statement is known to leave state that can pin the session.

@@ -48,10 +48,13 @@ fn forms() -> Vec<(&'static str, Vec<Step>)> {
         ("call", vec![q("call pay()")]),
         ("callbatch", vec![batch(&["select 1", "call pay()", "select 2"])]),
         ("callextended", vec![batch(&["call pay()"])]),
+        ("callstring", vec![q("begin; call pay(); commit")]),
         ("do", vec![q(BLOCK)]),
         ("doextended", vec![batch(&[BLOCK])]),
         ("dynamic", vec![q(DYNAMIC)]),
+        ("dynamicbatch", vec![batch(&["begin", DYNAMIC, "commit"])]),
         ("dynamicblock", vec![q("begin"), q(DYNAMIC), batch(&["commit"])]),
+        ("dynamicextended", vec![batch(&[DYNAMIC])]),
         ("dynamicstring", vec![q(&format!("begin; {DYNAMIC}; commit"))]),
         ("extended", vec![batch(&[PAY])]),
         ("pipeline", vec![pipeline(&["begin", PAY, "commit"])]),
@@ -78,6 +81,7 @@ async fn bank() -> Bank {
     let bank = Bank::start(3, |node| {
         node.configure("router.resolve_wait_ms", 60_000);
         node.configure("router.workers", 1);
+        node.configure("router.pool_size", 24);
     })
     .await;
     bank.endpoint(bank.node(1)).sql(SCHEMA).await;
@@ -191,23 +195,24 @@ async fn a_hidden_block_does_not_change_the_response_to_a_utility_statement() {
     let bank = bank().await;
     let primary = bank.primary(bank.node(1)).await;
     let endpoint = bank.endpoint(primary);
-    let schema = "create procedure fail() language plpgsql as $$ begin call pay(); raise 'no'; end $$;
+    let schema = "create procedure fail() language plpgsql as $$ begin perform pay(null); raise 'no'; end $$;
         create table parent (id int primary key); create table child (id int references parent initially deferred);
-        create procedure forget() language plpgsql as $$ begin call pay(); deallocate all; end $$;
+        create procedure forget() language plpgsql as $$ begin perform pay(null); deallocate all; end $$;
         create procedure with_helper() language plpgsql as $$ begin
             create procedure helper() language plpgsql as 'begin call pay(); commit; end';
             call helper(); drop procedure helper; end $$;
         create function upgrade() returns void language plpgsql as $$ begin
             create or replace procedure changing() language plpgsql as 'begin call pay(); commit; end'; end $$;
+        create procedure german() language plpgsql as $$ begin set local datestyle = german; end $$;
         create procedure orphan() language sql as 'insert into child values (1)';
-        create procedure doubled(inout n int) language plpgsql as $$ begin call pay(); n := 2 * n; end $$";
+        create procedure doubled(inout n int) language plpgsql as $$ begin perform pay(null); n := 2 * n; end $$";
     endpoint.sql(schema).await;
     let (mut routed, mut direct) =
         (login(&endpoint, "same").await, login(primary.server(), "same").await);
     let replace = |body| {
         format!("create or replace procedure changing() language plpgsql as 'begin {body}; end'")
     };
-    let (atomic, committing) = (replace("call pay()"), replace("call pay(); commit"));
+    let (atomic, committing) = (replace("perform pay(null)"), replace("call pay(); commit"));
     for texts in [
         &["call pay()"][..],
         &["call doubled(2)"],
@@ -228,14 +233,21 @@ async fn a_hidden_block_does_not_change_the_response_to_a_utility_statement() {
         &["select upgrade()", "call changing()"],
         &["call with_helper()"],
         &["call forget()"],
+        &["call german()"],
+        &[DYNAMIC],
+        &["begin", DYNAMIC, "commit"],
+        &["begin", DYNAMIC, "call fail()", "commit"],
+        &[DYNAMIC, "call orphan()"],
+        &["select run('select 1 / 0')"],
     ] {
         let steps = [batch(texts), pipeline(texts), q(&texts.join(";"))];
         for (form, step) in steps.iter().enumerate() {
             let mut results = Vec::new();
             for wire in [&mut routed, &mut direct] {
                 wire.query("delete from payment").await;
-                results
-                    .push((step.on(wire).await, wire.value("select count(*) from payment").await));
+                let response = step.on(wire).await;
+                wire.query("rollback").await;
+                results.push((response, wire.value("select count(*) from payment").await));
             }
             assert_eq!(results[0], results[1], "{texts:?} in form {form}");
         }

@@ -327,7 +327,11 @@ impl Analysis {
                 self.effects.insert(&[E::NodeLocal]);
                 self.lock(fields, |name| Item::TableLock(name.into()));
             }
-            "CallStmt" => self.refer(Access::Call, last_name(&fields["funccall"]["funcname"])),
+            "CallStmt" => {
+                // The procedure that a routine calls need not be the one that has this name in the catalog.
+                self.effects.insert_if(self.depth > 0, E::Commits);
+                self.refer(Access::Call, last_name(&fields["funccall"]["funcname"]));
+            }
             "DoStmt" => self.block(fields),
             "VariableSetStmt" => {
                 let name = text(&fields["name"]);

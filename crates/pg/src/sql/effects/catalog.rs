@@ -193,7 +193,7 @@ impl Graph {
         if matches!(kind.as_str(), "stable" | "volatile") {
             return self.catalog.names.add_function(code, name, kind == "volatile");
         }
-        let [_, read, _, insert] = self.nodes(name);
+        let [_, read, write, insert] = self.nodes(name);
         self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
         effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
@@ -207,6 +207,8 @@ impl Graph {
                 let used = dependency(code).uses.pop_first().map(|(_, used)| used);
                 sources.entry(name.clone()).or_default().extend(used.filter(|used| used != name));
             }
+            // The other server commits first, and without a marker.
+            ("foreign", _) => effects[write].insert(&[Effect::DefersCode]),
             ("sequence", Ok(oid)) => effects[insert].insert_item(Item::Sequence(oid)),
             // A failover cannot skip enough of its values, so its position must be as durable as after `setval()`.
             ("short sequence", _) => effects[insert].insert(&[Effect::SetsSequence]),

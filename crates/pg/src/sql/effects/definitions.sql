@@ -1,6 +1,7 @@
 -- The definitions from which SynapseDB derives the effects of statements. Each row has a kind, a name and code:
 --   table, unlogged, sequence         a relation; the code of a sequence is its OID
 --   short sequence                    a sequence has fewer than 2^24 values, and does not cycle
+--   foreign                           a table is stored on another server
 --   stable, volatile                  a function; the code is its schema
 --   routine                           the source of a routine; other languages appear as an unknown command
 --   call, view, read, write, insert   that use of the object also uses the object in the code
@@ -65,6 +66,9 @@ from relation
 union all select 'short sequence', relname, '' from relation join pg_sequence on seqrelid = relation.oid
     where relpersistence = 'p' and not seqcycle
         and (case when seqincrement > 0 then seqmax else seqmin end - seqstart::numeric) / seqincrement + 1 < 16777216
+union all select 'foreign', relname, '' from relation where relkind = 'f'
+-- nextval() with a computed name is described as the use of a sequence that does not exist.
+union all select kind, name, 'insert only "computed sequence"' from expression where tree ~ ':funcid 1574 [^{]*[{](?!CONST)'
 union all select distinct case provolatile when 'v' then 'volatile' else 'stable' end, proname, nspname::text
     from pg_proc join pg_namespace n on n.oid = pronamespace
 union all select 'routine', proname, case

@@ -19,7 +19,7 @@ pub enum Effect {
     Volatile,
     /// Writes to the database.
     Writes,
-    /// Ends transactions.
+    /// Ends transactions, or calls a procedure from a routine.
     Commits,
     /// Changes a session parameter that the server lists.
     Sets,
@@ -77,7 +77,7 @@ pub enum Effect {
     SetsSequence,
     /// Changes a role, a database, a tablespace or another object for which no event trigger fires.
     ChangesGlobals,
-    /// Writes to a table with a computed name, and some table's triggers have `SetsSequence` or `ChangesGlobals`.
+    /// May have `SetsSequence` or `ChangesGlobals` through a prepared statement or a table with a computed name.
     MayHideChanges,
     /// Creates or replaces a procedure, which no catalog contains yet.
     DefinesProcedure,
@@ -85,7 +85,7 @@ pub enum Effect {
     CreatesTable,
     /// Creates, changes or removes a large object.
     WritesLargeObject,
-    /// Creates a cursor or a trigger whose code can run during the commit.
+    /// Creates a cursor or a trigger whose code can run during the commit, or writes to a foreign table.
     DefersCode,
     /// Calls `currval` or `lastval`.
     ReadsSequence,

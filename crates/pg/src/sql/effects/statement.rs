@@ -105,7 +105,7 @@ impl Catalog {
             effects.insert(&[E::DefersCode, E::SuppressesWarnings]);
         }
         if has_verb(statement, &["execute"]) {
-            effects.insert(&[E::DrawsAny]);
+            effects.insert(&[E::DrawsAny, E::MayHideChanges]);
             effects.insert_if(self.total().has(&[E::SetsScope]), E::MaySetScope);
         } else if has_verb(statement, &["truncate"]) && contains(statement, b"cascade") {
             self.add_known(Access::Write, TRUNCATE_TRIGGERS, &mut effects);

@@ -18,7 +18,6 @@ use super::commit_points::block_of;
 use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD};
 use super::outcome::{Markers, PreparedMarker};
 use super::outcome_marker::WROTE;
-use super::wrapper::Report;
 use crate::config::WithoutMajority;
 use crate::servers::baseline::Baseline;
 use crate::servers::connection::{self, Connection};
@@ -401,7 +400,7 @@ impl Forwarder<'_, '_> {
         let is_pipelined = !self.statements.preamble.precedes_query()
             && (!marks || marker.is_some() && self.pipelines_commit());
         self.commit.wrapper.prepared_marker = marker;
-        self.commit.wrapper.report = report.map(|prepared| Report { prepared });
+        self.commit.wrapper.set_report(report.is_some(), report.flatten());
         self.commit.wrapper.start(marks, outcome, is_pipelined && !copies_in);
     }
 

@@ -8,6 +8,9 @@ use super::marker_sql::HIDDEN_CHANGES;
 use super::outcome::Markers;
 use crate::session::upstream::Forwarder;
 
+/// A longer list of sequences is incomplete.
+pub(crate) const SEQUENCES_MAX: usize = 1000;
+
 /// The result of [`HIDDEN_CHANGES`].
 pub(crate) struct HiddenChanges {
     /// A role or another global object may have changed.
@@ -38,8 +41,25 @@ impl Forwarder<'_, '_> {
 
     /// Inserts that query before the current message, if it is needed.
     pub(super) fn query_hidden_changes(&mut self) {
-        if self.may_hide_changes() {
+        if self.may_hide_changes() && !self.commit.scope.follows_report {
             self.run_hidden(HIDDEN_CHANGES, Markers::report_statement);
         }
+    }
+
+    /// Obtains the result of that query before the current message, which commits. Without it, an outcome marker could
+    /// not decide an interrupted commit. Returns false if the message must wait.
+    pub(crate) fn await_hidden_changes(&mut self) -> bool {
+        if !self.may_hide_changes() || !self.may_mark() || self.commit.scope.probe.is_some() {
+            return true;
+        }
+        if self.is_busy() {
+            return false;
+        }
+        if !self.can_probe() {
+            return true;
+        }
+        self.query_hidden_changes();
+        self.commit.scope.follows_report = true;
+        self.probe().is_some()
     }
 }

@@ -1,5 +1,5 @@
 -- What unknown code has done in this transaction that logical decoding omits: whether it has changed global objects,
--- which sequences it has used, and whether it has created code that runs during the commit. The counters can include
+-- which sequences it has used (one more than `SEQUENCES_MAX`), and whether it has created code that runs during the commit. The counters can include
 -- the session's earlier transactions, which only costs a needless wait.
 select 'synapsedb.hidden_changes',
     pg_catalog.pg_current_xact_id_if_assigned() is not null and (not counts
@@ -14,7 +14,7 @@ select 'synapsedb.hidden_changes',
         select l.relation from pg_catalog.pg_lock_status() l
         where l.pid operator(pg_catalog.=) pg_catalog.pg_backend_pid() and l.mode operator(pg_catalog.=) 'RowExclusiveLock'
             and (select relkind operator(pg_catalog.=) 'S' and relpersistence operator(pg_catalog.<>) 't'
-                from pg_catalog.pg_class where oid operator(pg_catalog.=) l.relation)), ' ')
+                from pg_catalog.pg_class where oid operator(pg_catalog.=) l.relation) limit 1001), ' ')
     end,
     pg_catalog.pg_current_xact_id_if_assigned() is not null and (not counts
         or pg_catalog.pg_stat_get_xact_tuples_inserted('pg_catalog.pg_trigger'::pg_catalog.regclass) operator(pg_catalog.>) 0)

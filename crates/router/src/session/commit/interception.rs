@@ -224,12 +224,17 @@ impl Forwarder<'_, '_> {
         if self.commit.scope.probe.is_some() || self.is_busy() {
             return self.commit.scope.probe.clone();
         }
-        let expected = &self.server.expected;
-        if self.has_failed() || expected.is_skipping() || expected.is_copying() {
+        if !self.can_probe() {
             return Some(Probe::Failed);
         }
         self.send_probe();
         None
+    }
+
+    /// Whether the server would run a statement that precedes the current message.
+    pub(super) fn can_probe(&self) -> bool {
+        let expected = &self.server.expected;
+        !self.has_failed() && !expected.is_skipping() && !expected.is_copying()
     }
 
     /// Whether the current message is in a failed transaction block.

@@ -233,7 +233,7 @@ pub(crate) struct PendingCommit {
     /// Whether a missing marker proves that nothing was committed.
     pub(super) is_proof: bool,
     /// Whether all other messages of its batch belong to the marker's transaction too.
-    is_all: bool,
+    pub(super) is_all: bool,
     /// The messages of its batch, once their Sync has been sent.
     batch: Option<Batch>,
     /// The part of the response that is withheld from the client.

@@ -9,6 +9,7 @@ use bytes::BufMut as _;
 use synapsedb_core::outcome::Id;
 use synapsedb_pg::sql::commits::{CommitPoint, Shape};
 use synapsedb_pg::sql::effects::Effect;
+use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::endpoint_marker::Plan;
@@ -53,7 +54,7 @@ impl Forwarder<'_, '_> {
         let (effects, current) = (&self.settings.effects, self.settings.effects.current());
         // Unknown code is treated as in a wrapper, where it can also cause additional reports of parameters.
         let is_known = !current.is_stale && !current.effects.has(&[Effect::Unknown]);
-        if seen.has(NOTICEABLE)
+        if seen.has(NOTICEABLE) && session_scope::explicit_traits(text).has(NOTICEABLE)
             || is_known && current.indirect_traits().has(NOTICEABLE)
             || current.effects.has(&[Effect::ReadsQuery])
             || effects.are_deferred(&[Effect::ReadsQuery])
@@ -98,7 +99,9 @@ impl Forwarder<'_, '_> {
             traits.remove(Flags::END.with(Flags::COMMITS));
         }
         // A COMMIT without a marker would wait at its Execute.
-        if traits.has(Flags::COMMITS) && self.is_busy() && self.may_mark() {
+        if traits.has(Flags::COMMITS)
+            && (self.is_busy() && self.may_mark() || !self.await_hidden_changes())
+        {
             return false;
         }
         if !self.intercept_bind(traits, &mut shape) {
@@ -148,6 +151,9 @@ impl Forwarder<'_, '_> {
             && (commits || self.settings.traits().has(Flags::WRITES))
             && !self.settings.traits().has(NOT_PLAIN);
         if plain && settled && self.server.status == b'I' && self.may_mark() {
+            if !self.await_hidden_changes() {
+                return false;
+            }
             self.mark(CommitKind::Write);
         } else if commits {
             self.endpoint_marker();
@@ -158,7 +164,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Whether the current transaction may have written, and markers can be inserted.
-    fn may_mark(&self) -> bool {
+    pub(super) fn may_mark(&self) -> bool {
         self.may_have_written() && self.may_have_marker()
     }
 
@@ -176,7 +182,7 @@ impl Forwarder<'_, '_> {
     fn mark(&mut self, kind: CommitKind) {
         self.commit.confirmation.note_marked(&self.settings.effects);
         self.query_hidden_changes();
-        let follows_statements = self.commit.requests.executes() > 0 || self.may_hide_changes();
+        let follows_statements = self.commit.requests.executes() > 0;
         let id = self.track(kind);
         if kind == CommitKind::Write {
             // The server then reports the row count before it commits, rather than with the commit.

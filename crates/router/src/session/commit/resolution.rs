@@ -31,6 +31,8 @@ pub(crate) struct Resolution {
     sent: Instant,
     /// Whether a missing marker proves that nothing was committed.
     is_proof: bool,
+    /// Whether the marker's transaction is the last one of its request.
+    is_all: bool,
 }
 
 impl Resolution {
@@ -57,7 +59,13 @@ impl Resolution {
             query,
             sent: pending.sent,
             is_proof: pending.is_proof,
+            is_all: pending.is_all,
         })
+    }
+
+    /// Whether the success of the commit is that of its whole request.
+    pub(crate) fn is_all(&self) -> bool {
+        self.is_all
     }
 
     /// Whether the end of the term decides the outcome, even if the transaction's session still exists.

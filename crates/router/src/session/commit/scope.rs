@@ -82,6 +82,8 @@ pub(crate) struct ScopeState {
     /// The client's next message has been inspected, and may set the scope.
     pub(super) has_setter: bool,
     is_probing: bool,
+    /// The probe for the current message follows the query for hidden changes.
+    pub(super) follows_report: bool,
     /// The result of the probe that precedes the client's next message.
     pub(super) probe: Option<Probe>,
     /// The router has just responded to a commit itself.
@@ -117,7 +119,7 @@ impl ScopeState {
 
     /// Discards the results that applied to the client message that has just been handled.
     pub(crate) fn message_done(&mut self) {
-        (self.probe, self.has_setter) = (None, false);
+        (self.probe, self.has_setter, self.follows_report) = (None, false, false);
     }
 
     /// The last outstanding ReadyForQuery has arrived.

@@ -4,19 +4,28 @@
 //! wrong, the server rejects the statement. The analysis therefore never determines a reported outcome.
 
 use synapsedb_pg::sql::commits::{Commits, Shape};
+use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::outcome_marker::WROTE;
+use crate::session::effects::Examination;
 use crate::session::statements;
 use crate::session::upstream::Forwarder;
 use crate::wire::messages::{second_text, split_text};
 use crate::wire::request::messages_of;
 
+/// Whether stored code may set a parameter for the transaction. The server would report it before a separate COMMIT.
+fn sets_locally(statement: &Examination) -> bool {
+    statement.effects.has(&[Effect::SetsLocally])
+}
+
 impl Forwarder<'_, '_> {
     /// The shape of the current Query, in which a routine that is known not to commit counts as an ordinary statement.
     pub(super) fn query_shape(&self, text: &[u8]) -> Shape {
         let shape = Shape::of(text);
-        match shape.runs_routine && self.settings.effects.current().is_atomic() && self.may_hide() {
+        let current = self.settings.effects.current();
+        match shape.runs_routine && current.is_atomic() && !sets_locally(current) && self.may_hide()
+        {
             true => Shape { commits: Commits::AtEnd, runs_routine: false, ..shape },
             false => shape,
         }
@@ -32,6 +41,7 @@ impl Forwarder<'_, '_> {
             && self.commit.marking.batch.in_block.is_none()
             && !self.commit.requests.sent.may_commit()
             && self.may_hide()
+            && !self.settings.effects.are_deferred(&[Effect::ReadsQuery])
             && self.is_rest_of_batch_atomic()
         {
             self.begin_hidden_block();
@@ -52,7 +62,8 @@ impl Forwarder<'_, '_> {
 
     /// Whether the input has a Sync, and all statements from the current message up to it can run in a block.
     fn is_rest_of_batch_atomic(&self) -> bool {
-        let (mut parsed, mut is_defined) = (Vec::new(), self.settings.traits().has(Flags::DEFINES));
+        let mut parsed = Vec::new();
+        let mut seen = self.settings.traits();
         for (tag, body) in messages_of(&self.data[self.at..]) {
             let statement = match tag {
                 b'S' => return true,
@@ -72,13 +83,13 @@ impl Forwarder<'_, '_> {
             let (shape, effects) = (Shape::of(text), &self.settings.effects);
             let found = effects.examine(&self.context.worker, self.statements, text, traits);
             let is_atomic = match shape.runs_routine {
-                true => found.is_atomic() && !is_defined,
+                true => found.is_atomic() && !seen.has(Flags::DEFINES),
                 false => shape.commits == Commits::AtEnd && !shape.copies_in,
             };
-            if !is_atomic {
+            seen |= traits | found.indirect_traits();
+            if !is_atomic || seen.has(Flags::SETS_LOCALLY) || sets_locally(&found) {
                 return false;
             }
-            is_defined |= found.defines();
         }
         false
     }

@@ -27,6 +27,8 @@ enum End {
     /// With the outcome marker in place of the endpoint marker.
     ResolvableCommit(Id),
     GuardAndCommit,
+    /// The query for hidden changes, perhaps as a prepared statement. The commit waits for its result.
+    Report(Option<StatementId>),
     Rollback,
     /// Closes the bracket, if any, and runs this statement.
     Confirm(String),
@@ -40,10 +42,10 @@ pub(crate) struct Wrapper {
     commit: End,
     /// The marker as a prepared statement. Planning the marker costs more than a small write.
     pub(super) prepared_marker: Option<StatementId>,
-    /// The query for hidden changes, if one must precede the marker.
-    pub(super) report: Option<Report>,
-    /// The ReadyForQuery after that query is outstanding.
-    awaits_report: bool,
+    /// The end that precedes `commit`, until it is due.
+    report: Option<End>,
+    /// The block that [`Self::start`] has begun is open, and nothing that ends it has been sent.
+    is_commit_unsent: bool,
     /// The resubmitted COMMIT is the request's only commit, so an outcome marker before it decides the request.
     pub(super) is_only_commit: bool,
     /// The end of the block does not wait for the response to the request.
@@ -58,12 +60,6 @@ pub(crate) struct Wrapper {
     resubmission: Option<Resubmission>,
     /// The resubmitted Query, until the client is between two messages.
     unsent_query: Option<Vec<u8>>,
-}
-
-/// The query for hidden changes. It is a Query of its own, so that the server sends its result before it commits.
-#[derive(Debug)]
-pub(super) struct Report {
-    pub(super) prepared: Option<StatementId>,
 }
 
 /// The commit that follows a request as a separate Query.
@@ -98,7 +94,17 @@ impl Wrapper {
             None if marks_endpoint => End::MarkAndCommit,
             None => End::GuardAndCommit,
         };
-        self.unsent_end = is_pipelined.then(|| self.commit.clone());
+        self.unsent_end = is_pipelined.then(|| self.next_end());
+        self.is_commit_unsent = true;
+    }
+
+    /// Sets whether the next block must report its hidden changes, and by which prepared statement.
+    pub(super) fn set_report(&mut self, is_needed: bool, prepared: Option<StatementId>) {
+        self.report = is_needed.then_some(End::Report(prepared));
+    }
+
+    fn next_end(&mut self) -> End {
+        self.report.take().unwrap_or_else(|| self.commit.clone())
     }
 
     /// Starts a request whose commit is resubmitted.
@@ -162,16 +168,16 @@ impl Wrapper {
 
     /// Takes the server's ReadyForQuery. Returns whether the block is still open, so that the client must not see it.
     pub(crate) fn continues_after(&mut self, status: u8) -> bool {
-        if std::mem::take(&mut self.is_pipelined) || std::mem::take(&mut self.awaits_report) {
+        if std::mem::take(&mut self.is_pipelined) {
             self.phase = Phase::Ending;
             return true;
         }
         if matches!(self.phase, Phase::Inactive | Phase::EndingVisibly) || status == b'I' {
-            self.phase = Phase::Inactive;
+            (self.phase, self.is_commit_unsent, self.report) = (Phase::Inactive, false, None);
             return false;
         }
         self.has_failed |= status != b'T';
-        self.unsent_end = Some(if status == b'T' { self.commit.clone() } else { End::Rollback });
+        self.unsent_end = Some(if status == b'T' { self.next_end() } else { End::Rollback });
         self.phase = Phase::Ending;
         true
     }
@@ -202,7 +208,7 @@ impl Wrapper {
 
     /// Whether the request runs in a hidden block whose end has not been sent.
     pub(crate) fn withholds_commit(&self) -> bool {
-        self.phase == Phase::Running && !self.is_pipelined
+        self.is_commit_unsent || self.phase == Phase::Running && !self.is_pipelined
     }
 
     /// Whether the end of the block has been sent, but the request's own response is incomplete.
@@ -231,24 +237,22 @@ impl Wrapper {
         self.unsent_end.is_some()
     }
 
-    /// Appends the end of the hidden block to `out`, if it is due. Returns the number of Query messages.
-    pub(crate) fn put_end(&mut self, server: &mut Connection, out: &mut Vec<u8>) -> usize {
-        let Some(end) = self.unsent_end.take() else { return 0 };
+    /// Appends the end of the hidden block to `out`, if it is due.
+    pub(crate) fn put_end(&mut self, server: &mut Connection, out: &mut Vec<u8>) {
+        let Some(end) = self.unsent_end.take() else { return };
         let execution = |prepared: Option<StatementId>| {
             let known = prepared.filter(|id| server.prepared.is_known(*id));
             known.map(|id| format!("execute {NAME_PREFIX}{id}"))
         };
-        let is_marked = matches!(end, End::MarkAndCommit | End::ResolvableCommit(_));
-        if let Some(report) = self.report.take().filter(|_| is_marked) {
-            let execute = execution(report.prepared);
-            put_message(
-                out,
-                b'Q',
-                &[execute.as_deref().unwrap_or(HIDDEN_CHANGES).as_bytes(), b"\0"],
-            );
-            self.awaits_report = true;
-        }
-        let execute = execution(self.prepared_marker.take());
+        self.is_commit_unsent &= matches!(end, End::Report(_));
+        let execute = execution(match end {
+            End::Report(prepared) => prepared,
+            End::MarkAndCommit
+            | End::ResolvableCommit(_)
+            | End::GuardAndCommit
+            | End::Rollback
+            | End::Confirm(_) => self.prepared_marker.take(),
+        });
         let marker;
         let parts = match &end {
             End::ResolvableCommit(id) => {
@@ -260,6 +264,7 @@ impl Wrapper {
             }
             End::MarkAndCommit => [execute.as_deref().unwrap_or(ENDPOINT_MARKER), "commit"],
             End::GuardAndCommit => [GUARD, "commit"],
+            End::Report(_) => ["", execute.as_deref().unwrap_or(HIDDEN_CHANGES)],
             End::Rollback => ["", "rollback"],
             End::Confirm(sql) => [
                 if std::mem::take(&mut server.is_bracketed) { CLOSE_BRACKET } else { "" },
@@ -270,7 +275,6 @@ impl Wrapper {
         let separator: &[u8] = if check.is_empty() { b"" } else { b";" };
         put_message(out, b'Q', &[check, separator, sql, b"\0"]);
         server.unnamed = None;
-        1 + usize::from(self.awaits_report)
     }
 }
 

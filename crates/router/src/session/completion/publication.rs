@@ -19,7 +19,7 @@ use synapsedb_pg::sql::traits::Flags;
 use crate::config::Endpoint;
 use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
-use crate::session::commit::hidden_changes::HiddenChanges;
+use crate::session::commit::hidden_changes::{HiddenChanges, SEQUENCES_MAX};
 use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::wire::messages::put_warning;
@@ -108,6 +108,9 @@ impl Publication {
         if hidden.has_globals {
             pending.note_any_global();
         }
+        // The report is exact, but covers no earlier transaction of the request.
+        pending.changes.any_sequence &= pending.has_committed;
+        pending.changes.any_sequence |= hidden.sequences.len() > SEQUENCES_MAX;
         pending.changes.sequences.extend(hidden.sequences);
         pending.has_deferred_code |= hidden.has_deferred_code;
         pending.is_reported = true;

@@ -97,7 +97,7 @@ impl Session {
         let found = self.settings.read_state(&self.context, &mut checkout.server).await;
         let may_have_state = self.context.keeps_server()
             || self.settings.custom.has_setter()
-            || self.settings.traits().has(Flags::MAY_HOLD);
+            || self.settings.may_have_objects();
         self.settings.clear_use();
         self.settings.parse_state.end_transaction();
         let scope_of = if found.is_ok() { ScopeState::of } else { ScopeState::unknown };

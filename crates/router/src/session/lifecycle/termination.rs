@@ -278,8 +278,9 @@ impl Session {
         let mut lost = LostConnection::new(context, commit, settings, server);
         self.close_checkout(checkout);
         if let Some(resolution) = resolution {
+            let is_partial = has_sequences || !resolution.is_all();
             lost.marked = match resolution.run(hangs).await {
-                CommitStatus::Committed(_) if has_sequences => CommitStatus::Unknown,
+                CommitStatus::Committed(_) if is_partial => CommitStatus::Unknown,
                 known @ (CommitStatus::Committed(_)
                 | CommitStatus::Aborted
                 | CommitStatus::Unknown) => known,

@@ -11,6 +11,7 @@ pub(super) mod unsaved;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::Flags;
 
 use super::context::SessionContext;
@@ -36,6 +37,7 @@ pub(crate) struct ClientSettings {
     pub(super) effects: SessionEffects,
     pub(super) unsaved: UnsavedState,
     traits: Flags,
+    may_have_objects: bool,
     is_used: bool,
 }
 
@@ -51,6 +53,7 @@ impl ClientSettings {
             effects: SessionEffects::new(context),
             unsaved: UnsavedState::default(),
             traits: Flags::default(),
+            may_have_objects: false,
             is_used: false,
         }
     }
@@ -84,6 +87,19 @@ impl ClientSettings {
 
     pub(super) fn add_traits(&mut self, traits: Flags) {
         self.traits |= traits;
+        self.may_have_objects |= traits.has(Flags::MAY_HOLD);
+    }
+
+    /// Adds the lexical traits of a statement. Those of a routine are a precaution, unless its effects confirm them.
+    pub(super) fn add_lexical_traits(&mut self, text: &[u8], traits: Flags) {
+        self.traits |= traits;
+        self.may_have_objects |= traits.has(Flags::MAY_HOLD)
+            && session_scope::explicit_traits(text).has(Flags::MAY_HOLD);
+    }
+
+    /// Whether the loss of the connection may lose session state other than settings.
+    pub(super) fn may_have_objects(&self) -> bool {
+        self.may_have_objects
     }
 
     pub(super) fn remove_traits(&mut self, traits: Flags) {
@@ -101,7 +117,7 @@ impl ClientSettings {
 
     /// The server connection has been inspected, released or closed.
     pub(super) fn clear_use(&mut self) {
-        (self.traits, self.is_used, self.unsaved) = Default::default();
+        (self.traits, self.may_have_objects, self.is_used, self.unsaved) = Default::default();
     }
 
     pub(super) async fn read_state(

@@ -208,7 +208,7 @@ impl Forwarder<'_, '_> {
 
     /// Records the execution of the unnamed statement.
     fn note_use_of_unnamed(&mut self, traits: Flags) {
-        self.settings.add_traits(traits);
+        self.settings.add_lexical_traits(self.statements.unnamed.text(), traits);
         self.completion.flow.note_statement(traits);
         let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
         if sets || !self.settings.effects.current().indirect_traits().is_empty() {

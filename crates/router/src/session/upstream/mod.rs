@@ -169,19 +169,20 @@ impl<'a> Forwarder<'a, '_> {
         if self.client.inbox.is_passing() {
             return;
         }
-        let ending_queries = match self.commit.wrapper.has_unsent_end() {
-            true => self.commit.wrapper.put_end(server, splice.output_at(*at)),
-            false => 0,
-        };
+        let has_end = self.commit.wrapper.has_unsent_end();
+        if has_end {
+            self.commit.wrapper.put_end(server, splice.output_at(*at));
+        }
+        let is_wrapped = has_end && !self.commit.wrapper.withholds_commit();
         if self.sequences.is_pending()
             && !server.is_bracketed
             && !self.commit.confirmation.may_be_due()
-            && (ending_queries > 0 || self.commit.requests.ends_transaction())
+            && (is_wrapped || self.commit.requests.ends_transaction())
             && !self.statements.preamble.precedes_query()
             && server.expected.cycles() == 1
             && *at == data.len()
         {
-            let readies = server.expected.readies() + ending_queries;
+            let readies = server.expected.readies() + usize::from(is_wrapped);
             self.sequences.pipeline_read(
                 self.context,
                 self.settings,
@@ -346,7 +347,7 @@ impl<'a> Forwarder<'a, '_> {
         }
         let plan =
             (!self.resolves_query(seen, before)).then(|| self.plan_query(text, seen, is_opaque));
-        if plan == Some(Plan::Wait) {
+        if plan == Some(Plan::Wait) || plan.is_none() && !self.await_hidden_changes() {
             return self.wait();
         }
         if plan == Some(Plan::Bracket)
@@ -476,7 +477,8 @@ impl<'a> Forwarder<'a, '_> {
             self.settings.add_traits(Flags::MAY_HOLD);
         }
         self.commit.note_settings(text, seen);
-        self.settings.add_traits(seen);
+        self.settings.add_lexical_traits(text, traits);
+        self.settings.add_traits(self.settings.effects.current().indirect_traits());
         self.completion.flow.note_statement(seen);
         seen
     }
