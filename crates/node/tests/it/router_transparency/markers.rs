@@ -196,5 +196,5 @@ async fn markers_are_invisible_to_clients() {
     same_in(&agent, direct, ("markers_routed", cluster.write_endpoint()), &steps).await;
     let count = agent.value(COUNT).await;
     agent.sql("select pg_drop_replication_slot('markers')").await;
-    assert_eq!(count, "22", "markers were written");
+    assert_eq!(count, "23", "markers were written");
 }
