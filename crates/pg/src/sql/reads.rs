@@ -38,6 +38,20 @@ const HARMLESS: [&str; 17] = [
     "uuidv7",
 ];
 
+/// The system names that mean the same on every node.
+const PORTABLE: [&str; 6] = [
+    "pg_catalog",
+    "pg_is_in_recovery",
+    "pg_size_pretty",
+    "pg_sleep",
+    "pg_sleep_for",
+    "pg_sleep_until",
+];
+/// The object identifier types, without the prefix `reg`. Text search queries use `regconfig` only as an argument.
+const IDENTIFIER_TYPES: [&str; 9] =
+    ["class", "collation", "namespace", "oper", "operator", "proc", "procedure", "role", "type"];
+const SYSTEM_COLUMNS: [&str; 6] = ["cmax", "cmin", "ctid", "tableoid", "xmax", "xmin"];
+
 /// The classification of a query string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -67,6 +81,7 @@ pub struct Names {
     reading: HashSet<Box<str>>,
     /// The function and view names for which at least one object may write.
     writing: HashSet<Box<str>>,
+    sequences: HashSet<Box<str>>,
 }
 
 impl Names {
@@ -78,6 +93,24 @@ impl Names {
             false => &mut self.reading,
         };
         names.insert(name.into());
+    }
+
+    pub(super) fn add_sequence(&mut self, name: &str) {
+        self.sequences.insert(name.into());
+    }
+
+    /// The first name in a query string whose value can differ between two nodes that have applied the same commits: a
+    /// sequence, a system column, a system catalog or function, or an object identifier type.
+    pub fn node_specific_in(&self, text: &str) -> Option<String> {
+        let is_specific = |name: &str| {
+            let r#type = name.strip_prefix("to_").unwrap_or(name).strip_prefix("reg");
+            (name.starts_with("pg_") || name.starts_with("txid_")) && !PORTABLE.contains(&name)
+                || r#type.is_some_and(|rest| IDENTIFIER_TYPES.contains(&rest))
+                || SYSTEM_COLUMNS.contains(&name)
+                || self.sequences.contains(name)
+        };
+        let mut names = Lexer::new(text.as_bytes()).filter_map(|token| name(text, token));
+        names.find(|name| is_specific(name)).map(std::borrow::Cow::into_owned)
     }
 
     pub(super) fn may_write(&self, name: &str) -> bool {
@@ -210,6 +243,27 @@ pub fn route_hint(text: &[u8]) -> Option<&str> {
     let (name, value) = comment.trim_ascii().split_once('=')?;
     let is_hint = name.trim_ascii_end().eq_ignore_ascii_case("synapsedb.route");
     is_hint.then(|| value.trim_ascii_start())
+}
+
+/// Whether a query string is one SET that any node accepts alike, and whose result the server can list.
+pub fn is_portable_setting(text: &[u8]) -> bool {
+    const EXCLUDED: [&str; 7] = [
+        "authorization",
+        "characteristics",
+        "role",
+        "seed",
+        "session_authorization",
+        "synapsedb",
+        "transaction",
+    ];
+    let mut other_traits = Traits::of(text).flags;
+    let sets = other_traits.has(Flags::MAY_SET);
+    other_traits.remove(Flags::MAY_SET.with(Flags::UTILITY));
+    sets && other_traits.is_empty() && !touches_read_only(text) && {
+        let names = super::effects::names(text);
+        names.first().is_some_and(|verb| verb == "set")
+            && !names.iter().any(|name| EXCLUDED.contains(&name.as_str()))
+    }
 }
 
 /// Whether a query string may leave or detect the read-only transaction in which it runs: it mentions the read-only

@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-use super::commits;
 use super::lexer::{Kind, Lexer, is_any};
 use super::tokens::Tokens;
+use super::{commits, effects};
 
 const SUFFIX: &[u8] = b"_backend";
 
@@ -29,6 +29,11 @@ pub fn process_ids(text: &[u8]) -> Vec<Range<usize>> {
 /// Whether a statement that returns rows calls `pg_backend_pid` other than as the operand of a comparison.
 pub fn returns_process_id(text: &[u8]) -> bool {
     has_suffix(text) && commits::texts(text).any(|statement| has_process_id(&Tokens::of(statement)))
+}
+
+/// Whether a query string has the name `pg_backend_pid` outside its strings and comments.
+pub fn mentions_process_id(text: &[u8]) -> bool {
+    has_suffix(text) && effects::names(text).iter().any(|name| name == "pg_backend_pid")
 }
 
 fn has_process_id(tokens: &Tokens<'_>) -> bool {

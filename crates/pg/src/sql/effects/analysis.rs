@@ -24,6 +24,11 @@ pub(super) const DEFERRED_TRIGGERS: &str = "deferred triggers";
 const COMMIT_SCOPE: &str = "synapsedb.commit_scope";
 /// How deeply DO blocks and command strings may nest.
 const DEPTH_MAX: u32 = 4;
+/// The analysis of a text may compute and parse this multiple of its length, plus [`BUDGET_MIN`] bytes.
+const BUDGET_FACTOR: usize = 8;
+const BUDGET_MIN: usize = 16 << 10;
+/// A routine with more computed commands is not searched for their sources.
+const COMPUTED_MAX: usize = 32;
 /// PostgreSQL's `CURSOR_OPT_HOLD`.
 const WITH_HOLD: i64 = 0x20;
 /// PostgreSQL's `ShareLock`, the weakest mode that blocks writers.
@@ -72,6 +77,8 @@ pub(super) struct Analysis {
     /// The types of the variables, as in [`Fragment::Type`].
     pub(super) types: BTreeSet<(String, bool)>,
     depth: u32,
+    /// The number of bytes that may still be computed or parsed. Code beyond it has unknown effects.
+    budget: usize,
     /// Unknown code has mentioned a command with a SET clause.
     expects_set_clause: bool,
     /// Unknown code, or a string in it, starts like an SQL command.
@@ -79,8 +86,12 @@ pub(super) struct Analysis {
 }
 
 impl Analysis {
+    fn with_budget_for(code: &str) -> Self {
+        Self { budget: BUDGET_FACTOR * code.len() + BUDGET_MIN, ..Self::default() }
+    }
+
     pub(super) fn of_routine(body: &str) -> Self {
-        let mut analysis = Self::default();
+        let mut analysis = Self::with_budget_for(body);
         analysis.routine(body);
         analysis.effects.insert_if(has_clock_literal(body.as_bytes()), E::CachesTime);
         // Agents of earlier releases send the symbol of a C function as its source.
@@ -89,7 +100,7 @@ impl Analysis {
     }
 
     pub(super) fn of_statement(sql: &str) -> Self {
-        let mut analysis = Self::default();
+        let mut analysis = Self::with_budget_for(sql);
         analysis.statement(sql);
         analysis
     }
@@ -202,7 +213,7 @@ impl Analysis {
             };
             if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), fragment) {
                 let targets = &open(&tree[0]["stmt"]).1["target_list"];
-                let command = template::evaluate(&open(&targets[0]).1["val"]);
+                let command = template::evaluate(&open(&targets[0]).1["val"], &mut self.budget);
                 computed.extend(command.trim_start().starts_with(UNQUOTED).then_some(sql));
                 if command.contains(UNQUOTED) {
                     self.effects.insert(&[E::LocksAny, E::NodeLocal]);
@@ -221,7 +232,9 @@ impl Analysis {
         }
         if body.starts_with(FOREIGN_SOURCE) {
             self.foreign_code(body);
-        } else if computed.iter().any(|sql| !self.mentions_command || is_fetched(sql, body)) {
+        } else if computed.len() > COMPUTED_MAX
+            || computed.iter().any(|sql| !self.mentions_command || is_fetched(sql, body))
+        {
             self.effects.insert(&[E::RunsHiddenCommand]);
         }
     }
@@ -233,7 +246,9 @@ impl Analysis {
     }
 
     fn statement(&mut self, sql: &str) -> Option<Value> {
-        let parsed = guarded(sql, parse).ok().flatten().filter(|_| self.depth <= DEPTH_MAX);
+        let may_parse = self.depth <= DEPTH_MAX && sql.len() <= self.budget;
+        self.budget = self.budget.saturating_sub(sql.len());
+        let parsed = may_parse.then(|| guarded(sql, parse).ok()).flatten().flatten();
         let tree = parsed.as_ref().map(tree::of);
         match &tree {
             Some(tree) => self.walk(tree, tree),
@@ -392,7 +407,9 @@ impl Analysis {
                 let is_listed = last_name(&open(name).1["fields"]) == "name"
                     && matches!(find(root, "RangeVar")[..], [only] if only["relname"] == "pg_settings");
                 let is_constant = template::constant(name).is_some_and(|it| !it.contains(COMPUTED));
-                self.set(&template::evaluate(name), is_constant || is_listed, is_local);
+                let name = template::evaluate(name, &mut self.budget);
+                let is_known = is_constant && !name.contains(COMPUTED) || is_listed;
+                self.set(&name, is_known, is_local);
             }
             ("FuncCall", function @ ("nextval" | "setval"), [sequence, ..]) => {
                 self.refer(Access::Call, function);
@@ -451,6 +468,7 @@ impl Analysis {
         let prefix = name.split(COMPUTED).next().unwrap_or_default();
         self.effects.insert_if(is_known && name == COMMIT_SCOPE, E::SetsScope);
         self.effects.insert_if(!is_known && COMMIT_SCOPE.starts_with(prefix), E::MaySetScope);
+        self.effects.insert_if(!is_known, E::ComputesName);
         let may_be_level = !is_known && "client_min_messages".starts_with(prefix);
         self.effects.insert_if(may_be_level, E::SuppressesWarnings);
         let affects_literals = parse_settings::change(name.as_bytes()) == Change::Literals;

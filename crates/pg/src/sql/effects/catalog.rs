@@ -1,6 +1,7 @@
 //! Computes the effects of every object of a database, including those of the objects that it uses.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use super::analysis::{Access, Analysis, DEFERRED_TRIGGERS, EVENT_TRIGGERS};
 use super::set::{Effect, Effects, Item};
@@ -40,6 +41,7 @@ pub struct Catalog {
     pub(super) has_row_functions: bool,
     has_short_sequences: bool,
     total: Effects,
+    stateful_code: u64,
     names: Names,
 }
 
@@ -128,6 +130,12 @@ impl Catalog {
         &self.total
     }
 
+    /// A digest of the objects that can leave state in a session, and of that state. If two catalogs have the same
+    /// digest, a statement that is stateless according to one is stateless according to the other.
+    pub fn stateful_code(&self) -> u64 {
+        self.stateful_code
+    }
+
     /// The combined effects of the triggers that can fire during a commit, if there are any.
     pub fn deferred(&self) -> Option<&Effects> {
         self.get(Access::Write, DEFERRED_TRIGGERS)
@@ -194,6 +202,9 @@ impl Graph {
             return self.catalog.names.add_function(code, name, kind == "volatile");
         }
         let [_, read, write, insert] = self.nodes(name);
+        if kind == "sequence" {
+            self.catalog.names.add_sequence(name);
+        }
         self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
         effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
@@ -287,6 +298,13 @@ impl Graph {
     fn finish(self) -> Catalog {
         let mut catalog = self.catalog;
         for (name, position) in &catalog.positions {
+            for access in ACCESSES {
+                let state = catalog.effects[position + access as usize].on_session();
+                if state != Effects::default() {
+                    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+                    catalog.stateful_code ^= hasher.hash_one((name, access as u8, state));
+                }
+            }
             let read = &catalog.effects[position + Access::Read as usize];
             // A view can have the name of its table.
             let is_view = |sources: &Vec<String>| {

@@ -105,7 +105,7 @@ union all select 'read', case when oprname ~ '^([<>]?=|<>?|>|!?~~?[*]?)$' then '
 union all select kind, name, format('%I()', proname)
     from dependency join pg_proc p on p.oid = case refclassid when 'pg_proc'::regclass then refobjid
         when 'pg_operator'::regclass then (select oprcode::oid from pg_operator where oid = refobjid) end
-    where provolatile = 'v' or p.oid >= 16384
+    where provolatile = 'v' or p.oid >= 16384 or proname = 'pg_backend_pid'
 union all select kind, name, format('select from only %I', t.typname)
     from dependency join pg_type a on (a.tableoid, a.oid) = (refclassid, refobjid)
     join pg_type t on t.oid = case a.typelem when 0 then a.oid else a.typelem end where t.typtype = 'd'

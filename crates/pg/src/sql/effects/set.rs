@@ -93,10 +93,26 @@ pub enum Effect {
     UsesChannels,
     /// Calls `current_query`.
     ReadsQuery,
+    /// Calls `pg_backend_pid`.
+    ReadsProcessId,
+    /// Changes a parameter with a computed name, at least for the transaction. A custom one exists from then on.
+    ComputesName,
 }
 
+/// The effects after which a backend can differ from a new one in ways that the server cannot list.
+const HIDDEN_STATE: &[Effect] = &[
+    Effect::Unknown,
+    Effect::RunsForeignCode,
+    Effect::RunsHiddenCommand,
+    Effect::UsesVariables,
+    Effect::HoldsUnlisted,
+    Effect::SetsComputed,
+    Effect::ComputesName,
+    Effect::ReadsProcessId,
+];
+
 /// An effect on a specific object.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Item {
     /// Changes this custom parameter for the session.
     Setting(Arc<str>),
@@ -117,7 +133,7 @@ pub enum Item {
 }
 
 /// Everything that some SQL may do.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Effects {
     bits: u64,
     /// Sorted.
@@ -223,6 +239,7 @@ impl Effects {
             E::ReadsSequence,
             E::UsesChannels,
             E::ReadsQuery,
+            E::ReadsProcessId,
         ]);
         self.bits & !stateless == 0
             && self.items.iter().all(|item| match item {
@@ -234,6 +251,19 @@ impl Effects {
                 | Item::Missing(_) => true,
                 Item::Setting(_) | Item::LocalSetting(_) => false,
             })
+    }
+
+    /// Whether a session may depend on state of its backend that the server cannot list.
+    pub fn hides_state(&self) -> bool {
+        self.has(HIDDEN_STATE)
+    }
+
+    /// The effects that can leave state in a session.
+    pub(super) fn on_session(&self) -> Self {
+        let mask = bits(HIDDEN_STATE) | bits(&[Effect::Sets, Effect::SetsScope, Effect::Holds]);
+        let is_setting = |item: &&Item| matches!(item, Item::Setting(_) | Item::LocalSetting(_));
+        let items = self.items.iter().filter(is_setting).cloned().collect();
+        Self { bits: self.bits & mask, items }
     }
 
     /// The effects on specific objects.
@@ -299,6 +329,7 @@ impl Effects {
             "currval" | "lastval" => &[E::ReadsSequence],
             "pg_notify" | "pg_listening_channels" => &[E::UsesChannels],
             "current_query" => &[E::ReadsQuery],
+            "pg_backend_pid" => &[E::ReadsProcessId],
             "lo_creat" | "lo_create" | "lo_from_bytea" | "lo_import" | "lo_put" | "lo_truncate"
             | "lo_truncate64" | "lo_unlink" | "lowrite" => &[E::NodeLocal, E::WritesLargeObject],
             _ if starts(&["pgv_"]) => &[E::Unknown, E::UsesVariables],

@@ -14,7 +14,7 @@ use crate::sql::lexer::{Kind, Lexer, Token};
 use crate::sql::tokens::{Tokens, has_verb};
 use crate::sql::traits::{Flags, contains, mentions_commit_scope};
 
-/// A longer statement is not parsed, because the caller's thread serves other clients too.
+/// No more than this is parsed of one query string, because the caller's thread serves other clients too.
 const PARSED_BYTES_MAX: usize = 32 << 10;
 /// PostgreSQL truncates longer names.
 const NAME_BYTES_MAX: usize = 63;
@@ -36,11 +36,13 @@ impl Catalog {
 
     /// The effects of a query string with these traits, apart from its own locking clauses.
     pub fn effects_of(&self, text: &[u8], traits: Flags) -> Effects {
-        let mut effects = Effects::default();
+        let (mut effects, mut budget) = (Effects::default(), PARSED_BYTES_MAX);
         if traits.has(Flags::UTILITY) {
-            commits::texts(text).for_each(|it| _ = effects.add(&self.of_statement(it, traits)));
+            for statement in commits::texts(text) {
+                effects.add(&self.of_statement(statement, traits, &mut budget));
+            }
         } else {
-            effects = self.of_names(text, traits, Access::Read);
+            effects = self.of_names(text, traits, Access::Read, &mut budget);
         }
         if effects.has(&[E::Unknown]) {
             // An argument may become part of a command.
@@ -74,22 +76,23 @@ impl Catalog {
         effects
     }
 
-    fn of_statement(&self, statement: &[u8], traits: Flags) -> Effects {
+    fn of_statement(&self, statement: &[u8], traits: Flags, budget: &mut usize) -> Effects {
         let mut effects = Effects::default();
         // Only EXECUTE supplies the parameters of PREPARE.
         let defers_name = traits.has(Flags::SETS_UNNAMED) && has_verb(statement, &["prepare"]);
         if defers_name || has_verb(statement, &["do", "lock", "load"]) {
-            return self.of_parsed(statement);
+            return self.of_parsed(statement, budget);
         } else if runs_code(statement) {
             let writes_all = has_verb(statement, &["truncate", "refresh"]);
             effects = self.of_names(
                 statement,
                 traits,
                 if writes_all { Access::Write } else { Access::Read },
+                budget,
             );
         } else if has_verb(statement, &["create", "alter"]) {
             // A new column, constraint or index evaluates its expression for the existing rows.
-            let named = self.of_names(statement, Flags::default(), Access::Read);
+            let named = self.of_names(statement, Flags::default(), Access::Read, budget);
             let settings = named.items().iter().filter(|it| matches!(it, Item::Setting(_)));
             settings.for_each(|item| effects.insert_item(item.clone()));
             effects.insert_if(named.has(&[E::Sets, E::Holds, E::Unknown]), E::Sets);
@@ -115,9 +118,10 @@ impl Catalog {
         effects
     }
 
-    pub(super) fn of_parsed(&self, statement: &[u8]) -> Effects {
+    pub(super) fn of_parsed(&self, statement: &[u8], budget: &mut usize) -> Effects {
         let (sql, mut analysis) = (String::from_utf8_lossy(statement), Analysis::default());
-        if statement.len() <= PARSED_BYTES_MAX {
+        if let Some(remaining) = budget.checked_sub(statement.len()) {
+            *budget = remaining;
             analysis = Analysis::of_statement(&sql);
         } else {
             analysis.opaque(&sql);
@@ -140,7 +144,7 @@ impl Catalog {
     }
 
     /// Looks up the names of statements. Those that are not the target of a write have the `usual` access.
-    fn of_names(&self, text: &[u8], traits: Flags, usual: Access) -> Effects {
+    fn of_names(&self, text: &[u8], traits: Flags, usual: Access, budget: &mut usize) -> Effects {
         let (mut effects, mut tokens) = (Effects::default(), Lexer::new(text));
         let (mut access, mut updated, mut needs_parser) = (usual, Vec::new(), false);
         let (mut previous, mut next) = ([Kind::Number; 2], tokens.next());
@@ -193,8 +197,10 @@ impl Catalog {
             self.look_up(Access::Read, IMPLICIT, &mut effects);
         }
         match needs_parser && traits.has(Flags::MAY_SET.with(Flags::COMMITS)) {
-            true => _ = effects.add(&self.of_parsed(text)),
-            false if needs_parser => effects.insert(&[E::MaySetScope, E::SuppressesWarnings]),
+            true => _ = effects.add(&self.of_parsed(text, budget)),
+            false if needs_parser => {
+                effects.insert(&[E::MaySetScope, E::SuppressesWarnings, E::ComputesName]);
+            }
             false => {}
         }
         effects

@@ -147,6 +147,16 @@ fn routines_that_change_roles_or_set_sequences_are_recognized() {
 }
 
 #[test]
+fn dynamic_sql_beyond_the_budget_is_unknown() {
+    for (levels, is_unknown) in [(1, false), (12, true)] {
+        let repeat = |command, _| format!("format('{}', {command})", "%1$s".repeat(10));
+        let command = (0..levels).fold("'select 1;'".to_owned(), repeat);
+        let effects = Analysis::of_routine(&format!("begin execute {command}; end")).effects;
+        assert_eq!(effects.hides_state(), is_unknown, "{levels} levels");
+    }
+}
+
+#[test]
 fn only_statements_that_run_a_lock_request_take_the_lock() {
     let catalog = catalog();
     for (text, locks) in [
@@ -316,7 +326,7 @@ fn the_lexical_path_never_reports_less_than_the_parser() {
             lexical.insert_item(Item::LocalSetting(name.as_str().into()));
             lexical.insert_item(Item::Setting(name.into()));
         }
-        let parsed = catalog.of_parsed(text.as_bytes());
+        let parsed = catalog.of_parsed(text.as_bytes(), &mut text.len());
         assert!(!lexical.clone().add(&parsed), "{text}: {lexical:?} lacks some of {parsed:?}");
     }
 }
