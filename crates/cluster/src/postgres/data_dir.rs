@@ -173,16 +173,30 @@ pub(super) fn write_settings(
     Ok(())
 }
 
+/// The lowest `max_connections` that is derived from the memory.
+const CONNECTIONS_MIN: u32 = 400;
+
 /// The `max_prepared_transactions` that the configuration gives the server.
 pub(super) fn prepared_transactions(config: &Config) -> u32 {
     given_number(config, "max_prepared_transactions").unwrap_or_else(|| {
-        let default = connections(config).saturating_mul(PREPARED_PER_CONNECTION);
+        // Each prepared transaction enlarges the lock tables as much as a connection does.
+        let connections = given_connections(config).unwrap_or(CONNECTIONS_MIN);
+        let default = connections.saturating_mul(PREPARED_PER_CONNECTION);
         default.max(config.prepared_transactions_min).min(PREPARED_MAX)
     })
 }
 
 fn connections(config: &Config) -> u32 {
-    given_number(config, "max_connections").unwrap_or(config.max_connections)
+    given_connections(config).unwrap_or_else(|| connections_for(crate::os::memory::usable_mb()))
+}
+
+fn given_connections(config: &Config) -> Option<u32> {
+    given_number(config, "max_connections").or(Some(config.max_connections).filter(|it| *it > 0))
+}
+
+/// The default `max_connections`. An idle backend takes less than 2 MiB, and the rest of its share is for queries.
+pub(super) fn connections_for(memory_mb: u64) -> u32 {
+    (memory_mb / 12).clamp(CONNECTIONS_MIN.into(), 2_000) as u32
 }
 
 fn given_number(config: &Config, name: &str) -> Option<u32> {
@@ -193,7 +207,7 @@ fn given_number(config: &Config, name: &str) -> Option<u32> {
 fn conf(config: &Config, major: u32) -> String {
     let number = |value: u64| value.to_string();
     let defaults = [
-        ("max_connections", number(u64::from(config.max_connections))),
+        ("max_connections", number(u64::from(connections(config)))),
         ("shared_buffers", format!("{}MB", config.shared_buffers_mb)),
         ("max_replication_slots", number(SLOTS)),
         ("max_wal_senders", number(u64::from(connections(config) / 6).clamp(32, SLOTS))),

@@ -111,7 +111,7 @@ pub struct Config {
     pub os_user: String,
     /// Shown in the server's process titles (managed).
     pub cluster_name: String,
-    /// The server's `max_connections` (managed).
+    /// The server's `max_connections`; 0 derives it from the memory (managed).
     pub max_connections: u32,
     /// The server's `shared_buffers`, in MiB (managed).
     pub shared_buffers_mb: u64,
@@ -171,7 +171,7 @@ impl Default for Config {
             log_file: PathBuf::new(),
             os_user: "postgres".to_owned(),
             cluster_name: "synapsedb".to_owned(),
-            max_connections: 400,
+            max_connections: 0,
             shared_buffers_mb: 128,
             settings: std::collections::BTreeMap::new(),
             hba: Vec::new(),

@@ -83,12 +83,8 @@ pub fn check(config: &Config) -> Result<()> {
 pub fn check_memory(config: &Config, servers: u64) -> Result<()> {
     let needed_mb =
         evaluate(config, "shared_buffers")?.trim().parse::<u64>()? / BLOCKS_PER_MB * servers;
-    let host = rustix::system::sysinfo();
-    let total_mb = (u128::from(host.totalram) * u128::from(host.mem_unit)) >> 20;
-    ensure!(
-        u128::from(needed_mb) <= total_mb / 2,
-        "it would take {needed_mb} MB of this host's {total_mb} MB"
-    );
+    let total_mb = crate::os::memory::host_mb();
+    ensure!(needed_mb <= total_mb / 2, "it would take {needed_mb} MB of this host's {total_mb} MB");
     Ok(())
 }
 

@@ -22,6 +22,12 @@ fn run(config: Config) -> RunningComponent {
     RunningComponent { handle, stop, task: tokio::spawn(task) }
 }
 
+#[test]
+fn the_default_number_of_connections_follows_the_memory() {
+    let connections = [1 << 10, 15 << 10, 256 << 10].map(data_dir::connections_for);
+    assert_eq!(connections, [400, 1_280, 2_000]);
+}
+
 struct Node {
     dir: tempfile::TempDir,
     config: Config,

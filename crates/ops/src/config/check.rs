@@ -304,7 +304,9 @@ impl Validator<'_, '_> {
 
     fn postgres(&mut self, config: &postgres::Config) {
         self.within("postgres.port", u64::from(config.port), 1, 65_535);
-        self.within("postgres.max_connections", u64::from(config.max_connections), 20, 262_143);
+        if config.max_connections != 0 {
+            self.within("postgres.max_connections", u64::from(config.max_connections), 20, 262_143);
+        }
         self.within("postgres.shared_buffers_mb", config.shared_buffers_mb, 1, 1_048_576);
         self.within("postgres.probe_interval_ms", config.probe_interval_ms, 50, 60_000);
         self.within("postgres.probe_timeout_ms", config.probe_timeout_ms, 50, 60_000);

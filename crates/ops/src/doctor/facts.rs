@@ -11,6 +11,7 @@ use rustix::process::{Resource, getrlimit};
 use synapsedb_backup::store::Store;
 use synapsedb_backup::{record, restore_test};
 use synapsedb_cluster::component::WarningSource;
+use synapsedb_cluster::os::memory::LIMIT_FILES;
 use synapsedb_cluster::postgres::{self, DEFAULT_PASSWORD};
 use synapsedb_core::doctor::{BackupFacts, ClusterFacts, NodeFacts, ServerFacts};
 use synapsedb_core::durability::Class;
@@ -30,9 +31,6 @@ const FACTS: &str = "doctor.facts";
 const CLOCK: &str = "doctor.clock";
 /// The time allowed for the server, the backup store or a peer's clock.
 const TIMEOUT: Duration = Duration::from_secs(6);
-/// The memory limit as a container sees it, with version 2 and version 1 of control groups.
-const LIMIT_FILES: [&str; 2] =
-    ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
 
 /// The warnings of the agent's components, by name.
 pub(super) type Warnings = Arc<[(&'static str, WarningSource)]>;
