@@ -25,6 +25,14 @@ pub trait ReplicationService: Send + Sync {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Position, PositionError>>;
 
+    /// Returns positions that include every commit that the primary `node` has acknowledged as durable on a quorum, or
+    /// has taken over from a former primary. Unlike [`Self::position_of`], this normally needs no query of its server.
+    fn acknowledged_by(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<VersionVector, PositionError>>;
+
     /// Waits until readers on a member can see every transaction up to `target`.
     fn wait_for_position(
         &self,

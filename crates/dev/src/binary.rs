@@ -20,13 +20,15 @@ pub struct Binary {
     pub(crate) schema: Option<fn() -> String>,
     /// Whether its clusters keep the built-in durability settings.
     pub(crate) default_durability: bool,
+    /// Whether its clusters keep the built-in pool mode, read route and consistency level.
+    pub(crate) default_routing: bool,
 }
 
 /// The binary to test: the one that `SYNAPSEDB_BIN` names, else `built`, which an integration test of the package
 /// gets from `env!("CARGO_BIN_EXE_synapsedb")`.
 pub fn binary(built: impl Into<PathBuf>) -> Binary {
     let path = std::env::var_os(OVERRIDE).map_or_else(|| built.into(), PathBuf::from);
-    Binary { path, quick: true, schema: None, default_durability: false }
+    Binary { quick: true, ..Binary::at(path) }
 }
 
 /// Whether `SYNAPSEDB_BIN` names another binary than the one built for the tests. That binary may lack failpoints.
@@ -35,6 +37,10 @@ pub fn is_overridden() -> bool {
 }
 
 impl Binary {
+    fn at(path: PathBuf) -> Self {
+        Self { path, quick: false, schema: None, default_durability: false, default_routing: false }
+    }
+
     /// The binary for a tool to which Cargo passes no path: `SYNAPSEDB_BIN`, else the binary next to the running tool,
     /// else the release or debug build in the target directory. Its clusters are stored on disk, like those of users.
     ///
@@ -42,12 +48,7 @@ impl Binary {
     /// When no binary exists. The error includes the command that builds it.
     pub fn find() -> Result<Self> {
         if let Some(path) = std::env::var_os(OVERRIDE) {
-            return Ok(Self {
-                path: path.into(),
-                quick: false,
-                schema: None,
-                default_durability: false,
-            });
+            return Ok(Self::at(path.into()));
         }
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), Into::into);
@@ -57,12 +58,12 @@ impl Binary {
         let Some(path) = found.into_iter().find(|path| path.is_file()) else {
             bail!("no synapsedb binary was found; build it with: cargo build --release");
         };
-        Ok(Self { path, quick: false, schema: None, default_durability: false })
+        Ok(Self::at(path))
     }
 
-    /// Another binary, whose clusters are created in the same way.
+    /// Another binary, whose clusters are created in the same way, but with its own routing defaults.
     pub(crate) fn with_path(&self, path: PathBuf) -> Self {
-        Self { path, schema: None, ..self.clone() }
+        Self { path, schema: None, default_routing: true, ..self.clone() }
     }
 
     /// Starts clusters from servers in which `script` has installed the schema, unless `SYNAPSEDB_BIN` is set.
@@ -77,6 +78,13 @@ impl Binary {
     #[must_use]
     pub fn with_default_durability(self) -> Self {
         Self { default_durability: true, ..self }
+    }
+
+    /// Lays out clusters with the built-in routing settings, as users get them. Otherwise sessions are pooled by
+    /// transaction and the read endpoint writes on every node, so that tests cover pooling and multi-master replication.
+    #[must_use]
+    pub fn with_default_routing(self) -> Self {
+        Self { default_routing: true, ..self }
     }
 
     /// The path of the binary.

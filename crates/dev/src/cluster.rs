@@ -69,6 +69,9 @@ impl Layout {
         if !self.binary.default_durability {
             cluster.nodes.iter().for_each(|node| relax_durability(node, self.nodes));
         }
+        if !self.binary.default_routing {
+            cluster.nodes.iter().for_each(pool_and_write_anywhere);
+        }
         if copied {
             template::programs(&programs)?;
             cluster.nodes.iter().try_for_each(template::set_password)?;
@@ -86,6 +89,14 @@ fn relax_durability(node: &Node, nodes: u16) {
     node.configure("replication.durability.class", "local");
     node.configure("replication.durability.endpoint_class", endpoint_class);
     node.configure("replication.durability.on_lost_quorum", "block");
+}
+
+/// Configures a node as [`Binary::with_default_routing`] describes.
+fn pool_and_write_anywhere(node: &Node) {
+    node.configure("router.pool_mode", "transaction");
+    node.configure("router.read_route", "any");
+    node.configure("router.consistency", "session");
+    node.configure("postgres.max_connections", 400);
 }
 
 /// A cluster under test.

@@ -55,7 +55,7 @@ async fn one(
     options: &Options,
     routed: bool,
 ) -> Result<Printed> {
-    let cluster = binary.lay_out(1);
+    let cluster = binary.clone().with_default_routing().lay_out(1);
     let node = cluster.node(1);
     node.configure("router.pool_size", POOL_SIZE);
     if let Some(mode) = &options.mode {

@@ -77,8 +77,8 @@ mod wire;
 pub use config::pools::PoolRule;
 pub use config::reload::ConfigLoader;
 pub use config::{
-    CertificateRole, ClientCertificates, Config, Consistency, Endpoint, PoolMode, ServerTls,
-    WithoutMajority,
+    CertificateRole, ClientCertificates, Config, Consistency, Endpoint, PoolMode, ReadRoute,
+    ServerTls, WithoutMajority,
 };
 pub use monitoring::Handle;
 pub use monitoring::clients::ClientSession;

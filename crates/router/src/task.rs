@@ -373,7 +373,9 @@ impl Thread {
                     None => {}
                 }
                 if entry.node().is_some_and(|node| agreed.is_fenced(node)) {
-                    entry.tell(EndRequest::Killed);
+                    let is_idle = entry.activity.get() != Activity::Active;
+                    let can_leave = is_idle && entry.pin.get().is_none();
+                    entry.tell(if can_leave { EndRequest::Unsound } else { EndRequest::Killed });
                 }
             }
             let changed = tokio::select! {
@@ -394,14 +396,19 @@ impl Thread {
             match command {
                 Command::Cancel { pid, key, done } => {
                     let worker = Rc::clone(&self.acceptor.worker);
+                    let entry = worker.sessions.borrow().get(&pid).cloned();
                     self.worker().servers.events.spawn(async move {
-                        cancel(&worker, pid, &key).await;
+                        cancel(&worker, entry.filter(|entry| entry.secret == *key)).await;
                         let _ = done.send(());
                     });
                 }
-                Command::CancelCommit(key_data, done) => {
-                    cancel_dedicated(self.worker(), &key_data);
-                    let _ = done.send(());
+                Command::CancelDedicated(key_data, done) => {
+                    let worker = Rc::clone(&self.acceptor.worker);
+                    let has_key = |it: &&Rc<SessionEntry>| it.backend_key.get() == Some(&key_data);
+                    let entry = worker.sessions.borrow().values().find(has_key).cloned();
+                    self.worker().servers.events.spawn(async move {
+                        let _ = done.send(cancel(&worker, entry).await);
+                    });
                 }
                 Command::Look(done) => {
                     self.publish();
@@ -490,7 +497,7 @@ impl Thread {
 /// refused a connection opened in advance, and while the database may be about to be dropped; the next login restores
 /// it. It is also zero if every client has a dedicated connection.
 fn connections_min(servers: &Servers, account: &Account) -> usize {
-    if account.is_warm() && account.pooling.get().mode != PoolMode::Session {
+    if account.is_warm() && account.pooling.get().mode.usual() != PoolMode::Session {
         servers.part_of(servers.config().pool_size_min)
     } else {
         0
@@ -557,34 +564,19 @@ fn carry_out(worker: &Worker, order: &AdminCommand) -> u64 {
         // A dedicated connection is not in any pool.
         if entry.dedicated.get() && order.is_about(database) && entry.current.borrow().is_some() {
             open += 1;
+            // In a paused database, an idle session closes its backend if it can restore it.
+            entry.wake();
         }
     }
     if matches!(order, AdminCommand::KillClient(_)) { ended } else { open }
 }
 
-/// Cancels a session's running statement, if the session exists and the key matches.
-async fn cancel(worker: &Worker, pid: u32, key: &[u8]) {
-    let entry = worker.sessions.borrow().get(&pid).filter(|entry| entry.secret == key).cloned();
-    if let Some(entry) = entry {
-        entry.cancel_wait();
-        crate::session::cancel::cancel_statement(worker, &entry).await;
-    }
-}
-
-/// Handles the part of a cancel request for a dedicated connection that the server which issued the key cannot: cancels
-/// a wait in the router, and forwards the request if the session has moved to another connection.
-fn cancel_dedicated(worker: &Worker, key_data: &[u8]) {
-    for entry in worker.sessions.borrow().values() {
-        let Some(current) = entry.current.borrow().clone() else { continue };
-        let has_moved = entry.former_key.get().is_some_and(|former| former == key_data);
-        if has_moved || current.data == key_data {
-            entry.cancel_wait();
-        }
-        if has_moved {
-            let servers = Rc::clone(&worker.servers);
-            worker.servers.events.spawn(async move { _ = current.send(&servers).await });
-        }
-    }
+/// Cancels the running statement of a session, and returns whether the session exists.
+async fn cancel(worker: &Worker, entry: Option<Rc<SessionEntry>>) -> bool {
+    let Some(entry) = entry else { return false };
+    entry.cancel_wait();
+    crate::session::cancel::cancel_statement(worker, &entry).await;
+    true
 }
 
 /// Counts a connection until dropped.

@@ -34,6 +34,9 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=16))]
     #[arg(conflicts_with_all = ["distributed", "replicas", "update_from", "print", "jobs"])]
     clients: Option<u16>,
+    /// Give each client its own backend, as by default, and change the primary in the middle of each schedule
+    #[arg(long, requires = "clients", conflicts_with = "data")]
+    own_backends: bool,
     /// Run this many schedules of concurrent transactions; with --replay, repeat each script this many times
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     #[arg(conflicts_with_all = ["clients", "update_from", "print", "statements"])]
@@ -109,7 +112,8 @@ pub async fn run(options: Options, binary: impl FnOnce() -> Result<Binary>) -> R
     // Durability is not under test, so the data may be kept in memory, as in the cluster tests.
     let binary = || binary().map(|binary| crate::binary::binary(binary.path()));
     if let Some(count) = options.clients {
-        let deployment = options.deployment(binary)?;
+        let routed = |it: Binary| if options.own_backends { it.with_default_routing() } else { it };
+        let deployment = options.deployment(|| binary().map(routed))?;
         return run_clients(&options, count, deployment, &bin_dir, &scripts).await;
     }
     if let Some(count) = options.schedules {
@@ -177,6 +181,7 @@ async fn run_clients(
     let schedules = scripts.iter().map(|text| clients::Schedule::parse(text));
     let schedules = schedules.collect::<Result<Vec<_>>>()?;
     let fixture = clients::Fixture::start(deployment, bin_dir, grammar.schema()).await?;
+    let fixture = fixture.with_switchovers(options.own_backends);
     let mut failed = Vec::new();
     if schedules.is_empty() {
         let summary = clients::run_seeds(&options.campaign, &fixture, &grammar, count).await?;

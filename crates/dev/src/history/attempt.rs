@@ -6,6 +6,9 @@ use super::plan::{Form, Plan, Statement};
 use super::record::{Isolation, Number, Operation, Outcome, Read, Time, Transaction};
 use super::session::{Response, Session, array_elements, node_id};
 
+/// The words with which the router promises that the unanswered requests of an ended session have not committed.
+const NO_EFFECT: &str = "no request without a response has taken effect";
+
 /// A transaction, with the responses to the requests that were sent.
 pub(super) struct Attempt {
     pub(super) plan: Plan,
@@ -123,6 +126,9 @@ fn error_outcome(response: &Response) -> Option<Outcome> {
     match error.sqlstate.as_str() {
         "08007" => Some(Outcome::Unknown),
         "40001" => Some(Outcome::Failed),
+        _ if error.hint.as_ref().is_some_and(|hint| hint.contains(NO_EFFECT)) => {
+            Some(Outcome::Failed)
+        }
         _ => (!error.is_fatal()).then_some(Outcome::Failed),
     }
 }

@@ -43,7 +43,10 @@ pub(super) enum Site {
 
 impl Site {
     pub(super) async fn local(binary: &Binary, bin_dir: Option<&Path>) -> Self {
-        let cluster = binary.clone().with_default_durability().lay_out(NODES.into());
+        let binary = binary.clone().with_default_durability().with_default_routing();
+        let cluster = binary.lay_out(NODES.into());
+        // One router pools by transaction, so that a history covers both modes.
+        cluster.node(NODES.into()).configure("router.pool_mode", "transaction");
         cluster.separate_write_endpoints();
         if let Some(bin_dir) = bin_dir {
             let configure =

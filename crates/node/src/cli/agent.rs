@@ -41,7 +41,7 @@ enum Startup {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let config = match AgentConfig::load(&arguments.config) {
+    let mut config = match AgentConfig::load(&arguments.config) {
         Ok(config) => config,
         Err(problems) => {
             super::eprint_line(format_args!("{problems}"));
@@ -69,6 +69,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     layout::refuse_unfinished_join(dir, &config.postgres)?;
     let dir = dir.clone();
+    config.migrate(&arguments.config);
     let (code, identity) = serve(config, &arguments.config)?;
     // A node that cannot run may be the one that an operation repairs.
     let has_task = || identity.is_some_and(|me| operations::fetch_task(&dir, &me).unwrap_or(false));

@@ -87,6 +87,17 @@ async fn interleaved_clients_match_their_own_direct_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn clients_with_own_backends_match_direct_connections_across_switchovers() {
+    let (grammar, bin_dir) = (clients::Grammar::built_in().unwrap(), programs(None).unwrap());
+    let deployment = Deployment::Temporary(binary().with_default_routing(), 3);
+    let fixture = clients::Fixture::start(deployment, &bin_dir, grammar.schema()).await.unwrap();
+    let (fixture, campaign) = (fixture.with_switchovers(true), campaign(1, STATEMENTS / 2));
+    let summary = clients::run_seeds(&campaign, &fixture, &grammar, 4).await.unwrap();
+    assert!(summary.failed_seeds.is_empty(), "{summary}");
+    assert!(summary.survivors > 0 && summary.ended_sessions > 0, "{summary}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn concurrent_transactions_have_outcomes_of_a_plain_server() {
     let (grammar, bin_dir) = (concurrent::built_in_grammar().unwrap(), programs(None).unwrap());
     let deployment = Some(Deployment::Temporary(binary(), 3));

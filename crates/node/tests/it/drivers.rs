@@ -1,6 +1,7 @@
 //! Typical use of client drivers through all endpoints: prepared statements, COPY, cancel, pipelining, errors,
 //! settings, notifications and temporary tables. The scripts are in `drivers/`; each prints the names of its checks.
 
+mod default_routing;
 mod sqlx_driver;
 
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use futures_util::{SinkExt as _, StreamExt as _, TryStreamExt as _, stream};
 use synapsedb_dev::client::Server;
 use tokio_postgres::{AsyncMessage, NoTls};
 
-use crate::routed::{Way, database, routed};
+use crate::routed::{Way, database, routed, routed_by_session};
 use crate::skip;
 
 /// How long a script may take.
@@ -19,11 +20,14 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 /// Runs a driver's script against all endpoints. The script must print the names in `checks`.
 async fn drive(name: &str, command: impl Fn() -> Command, checks: &[&str]) {
-    let cluster = routed().await;
-    for way in [Way::Read, Way::Write, Way::Split] {
-        let database_name = format!("{name}_{way:?}").to_lowercase();
-        let server = database(&cluster, &database_name, way).await;
-        run(&server, command(), checks).await;
+    let (pooled, default) = (routed().await, routed_by_session().await);
+    let ways = [Way::Read, Way::Write, Way::Split];
+    for (cluster, ways) in [(&pooled, &ways[..]), (&default, &ways[..2])] {
+        for way in ways {
+            let database_name = format!("{name}_{way:?}").to_lowercase();
+            let server = database(cluster, &database_name, *way).await;
+            run(&server, command(), checks).await;
+        }
     }
 }
 
@@ -59,6 +63,28 @@ pub fn python(module: &str) -> Option<PathBuf> {
         let load = Command::new(interpreter).args(["-c", &format!("import {module}")]).output();
         load.is_ok_and(|load| load.status.success())
     })
+}
+
+/// The command `node`, if it can load node-postgres.
+fn node() -> Option<Command> {
+    // Debian's module directory, after the directories that the environment names.
+    let modules = std::env::var("NODE_PATH").unwrap_or_default();
+    let command = || {
+        let mut command = Command::new("node");
+        command.env("NODE_PATH", format!("{modules}:/usr/share/nodejs"));
+        command
+    };
+    let load = command().args(["-e", "require('pg')"]).output();
+    load.is_ok_and(|load| load.status.success()).then(command)
+}
+
+/// The command `java` with the JDBC driver, if that and a JDK are installed.
+fn jdbc() -> Option<Command> {
+    let driver = Path::new("/usr/share/java/postgresql.jar");
+    let compiler = Command::new("javac").arg("-version").output();
+    let mut command = Command::new("java");
+    command.arg("-cp").arg(driver);
+    (driver.is_file() && compiler.is_ok_and(|it| it.status.success())).then_some(command)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,17 +145,12 @@ async fn asyncpg_works_through_the_router() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_postgres_works_through_the_router() {
-    // Debian's module directory, after the directories that the environment names.
-    let modules = std::env::var("NODE_PATH").unwrap_or_default();
-    let modules = format!("{modules}:/usr/share/nodejs");
-    let mut load = Command::new("node");
-    load.args(["-e", "require('pg')"]).env("NODE_PATH", &modules);
-    if !load.output().is_ok_and(|load| load.status.success()) {
+    if node().is_none() {
         return skip("node-pg is not installed");
     }
     let command = || {
-        let mut command = Command::new("node");
-        command.arg(script("node_pg.js")).env("NODE_PATH", &modules);
+        let mut command = node().unwrap();
+        command.arg(script("node_pg.js"));
         command
     };
     let checks = ["prepared", "cancel", "rollback", "password", "settings", "notify", "temporary"];
@@ -138,14 +159,12 @@ async fn node_postgres_works_through_the_router() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn jdbc_works_through_the_router() {
-    let driver = Path::new("/usr/share/java/postgresql.jar");
-    let java = Command::new("javac").arg("-version").output();
-    if !driver.is_file() || !java.is_ok_and(|java| java.status.success()) {
+    if jdbc().is_none() {
         return skip("libpostgresql-jdbc-java or a JDK is not installed");
     }
     let command = || {
-        let mut command = Command::new("java");
-        command.arg("-cp").arg(driver).arg(script("Jdbc.java"));
+        let mut command = jdbc().unwrap();
+        command.arg(script("Jdbc.java"));
         command
     };
     let checks = [

@@ -35,6 +35,7 @@ mod ddl_values;
 mod ddl_warnings;
 mod deadlocks;
 mod default_durability;
+mod default_sessions;
 mod degraded;
 mod demo;
 mod differential;

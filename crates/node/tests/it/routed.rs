@@ -44,12 +44,9 @@ fn small(cluster: &Cluster) {
     cluster.switch_split_on();
 }
 
-/// A node whose router gives every client a server connection of its own.
+/// A node with the default routing, which gives every client its own backend.
 pub async fn routed_by_session() -> Borrowed {
-    let whole = |cluster: &Cluster| {
-        cluster.node(1).configure("router.pool_mode", "session");
-    };
-    BY_SESSION.sized(binary(), 1, whole).await
+    BY_SESSION.sized(binary().with_default_routing(), 1, |_| {}).await
 }
 
 /// A route to a new database: direct, or through one of the endpoints.

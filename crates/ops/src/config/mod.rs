@@ -10,6 +10,7 @@ pub mod flat;
 pub(crate) mod heartbeats;
 pub(crate) mod host_rules;
 mod inherit;
+mod migration;
 mod problem;
 pub(crate) mod sources;
 mod validate;

@@ -101,6 +101,7 @@ pub static SCHEMA: InternalSchema = InternalSchema {
         sharding::SHARD_PLANS,
         transactions::GLOBAL,
         router::SEQUENCE_VALUES,
+        router::MARK_COMMIT,
         sequences::UNDIVIDED_SEQUENCES,
         sequences::SEQUENCE_COPIES,
         schema::MIGRATIONS,

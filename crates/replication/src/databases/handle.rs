@@ -274,6 +274,17 @@ impl ReplicationService for Database {
         })
     }
 
+    fn acknowledged_by(
+        &self,
+        node: NodeId,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<VersionVector, PositionError>> {
+        Box::pin(async move {
+            let replication = self.replication().await.map_err(PositionError::Server)?;
+            replication.acknowledged_by(node, limit).await
+        })
+    }
+
     fn wait_for_position(
         &self,
         node: NodeId,

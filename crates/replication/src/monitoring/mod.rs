@@ -265,6 +265,14 @@ impl ReplicationService for Handle {
         Box::pin(position::position_of(&self.parts, node, timeout))
     }
 
+    fn acknowledged_by(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<VersionVector, PositionError>> {
+        Box::pin(position::acknowledged_by(&self.parts, node, timeout))
+    }
+
     fn wait_for_position(
         &self,
         node: NodeId,

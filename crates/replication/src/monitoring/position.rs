@@ -5,6 +5,7 @@
 //! the WAL after the last commit.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -27,6 +28,8 @@ use super::last_commit::LastCommit;
 
 /// The service that returns this node's position.
 const POSITION: &str = "replication.position";
+/// The request to [`POSITION`] for only the acknowledged commits.
+const ACKNOWLEDGED: &[u8] = b"acknowledged";
 /// The service that waits until this node has applied a position.
 const REACH: &str = "replication.reach";
 /// A server that is committing flushes its WAL within this time; an idle server needs an explicit flush.
@@ -46,6 +49,9 @@ pub(crate) struct PositionSession {
     session: Mutex<Option<Arc<Client>>>,
     runtime: runtime::Handle,
     pub(super) last_commit: LastCommit,
+    /// One more than the number of finished two-phase commits that the local spool is known to contain. Zero until the
+    /// server has been queried once.
+    spooled_global_commits: AtomicU64,
 }
 
 impl PositionSession {
@@ -54,6 +60,7 @@ impl PositionSession {
             session: Mutex::new(None),
             runtime: runtime::Handle::current(),
             last_commit: LastCommit::default(),
+            spooled_global_commits: AtomicU64::new(0),
         }
     }
 }
@@ -72,6 +79,53 @@ pub(super) async fn position_of(
     let shared = Arc::clone(parts);
     let task = parts.positions.runtime.spawn(async move { own(&shared, limit).await });
     task.await.map_err(|_| PositionError::Stopping)?.map_err(PositionError::Server)
+}
+
+/// Returns positions that include every commit that the primary has acknowledged as durable on a quorum.
+pub(super) async fn acknowledged_by(
+    parts: &Arc<Subsystems>,
+    node: NodeId,
+    limit: Duration,
+) -> Result<VersionVector, PositionError> {
+    let this_node = &parts.recent.node;
+    let position = if node != this_node.identity.node {
+        let request = Bytes::from_static(ACKNOWLEDGED);
+        serde_json::from_slice(&this_node.peers.call_within(node, POSITION, request, limit).await?)?
+    } else if let Some(position) = from_memory(parts) {
+        position
+    } else {
+        let shared = Arc::clone(parts);
+        let task = parts.positions.runtime.spawn(async move { acknowledged(&shared, limit).await });
+        task.await.map_err(|_| PositionError::Stopping)?.map_err(PositionError::Server)?
+    };
+    let Position { mut applied, published, .. } = position;
+    applied.advance(node, published);
+    Ok(applied)
+}
+
+/// The acknowledged commits, if the spool is known to contain them. A commit that waits for a quorum is spooled before
+/// its server releases it, but a two-phase commit is not.
+fn from_memory(parts: &Subsystems) -> Option<Position> {
+    let spooled = parts.positions.spooled_global_commits.load(Ordering::Acquire);
+    let is_complete = spooled > parts.two_phase.finished()
+        && parts.recent.terms.takes_writes()
+        && parts.durability.promises_quorum();
+    is_complete.then(|| {
+        let node = &parts.recent.node;
+        let published = parts.recent.spools.tails().get(node.identity.node);
+        node.applied.expedite([(node.identity.node, published)]);
+        Position { published, applied: node.applied.visible(), ..Position::default() }
+    })
+}
+
+async fn acknowledged(parts: &Subsystems, limit: Duration) -> Result<Position> {
+    if let Some(position) = from_memory(parts) {
+        return Ok(position);
+    }
+    let finished = parts.two_phase.finished();
+    let position = own(parts, limit).await?;
+    parts.positions.spooled_global_commits.fetch_max(finished + 1, Ordering::AcqRel);
+    Ok(position)
 }
 
 /// Waits until readers on a member can see every transaction up to `target`.
@@ -96,11 +150,15 @@ pub(super) async fn wait_for(
 /// Responds to the routers of the other members.
 pub(crate) fn serve(parts: &Arc<Subsystems>) {
     let serving = Arc::clone(parts);
-    parts.recent.node.peers.serve(POSITION, move |_, _| {
+    parts.recent.node.peers.serve(POSITION, move |_, body| {
         let parts = Arc::clone(&serving);
         Box::pin(async move {
             let limit = Duration::from_millis(parts.recent.node.config.decode_wait_max_ms);
-            let position = own(&parts, limit).await.map_err(|error| format!("{error:#}"))?;
+            let position = match &body[..] {
+                ACKNOWLEDGED => acknowledged(&parts, limit).await,
+                _ => own(&parts, limit).await,
+            };
+            let position = position.map_err(|error| format!("{error:#}"))?;
             serde_json::to_vec(&position).map(Bytes::from).map_err(|error| error.to_string())
         })
     });

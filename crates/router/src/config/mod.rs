@@ -22,7 +22,7 @@ pub(crate) const CONSOLE_DATABASE: &str = "synapsedb_admin";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The address of the read endpoint, which routes to any healthy node.
+    /// The address of the read endpoint, which spreads reads over the healthy nodes.
     pub read_listen: SocketAddr,
     /// The address of the write endpoint, which routes to the primary.
     pub write_listen: SocketAddr,
@@ -77,6 +77,8 @@ pub struct Config {
     pub farewell_ms: u64,
     /// When a client gets a server connection, and for how long.
     pub pool_mode: PoolMode,
+    /// Where the read endpoint runs writes, unless a session has chosen a `synapsedb.route`.
+    pub read_route: ReadRoute,
     /// The default read consistency of a session (`synapsedb.consistency`).
     pub consistency: Consistency,
     /// Threads that serve clients, at most 8; 0 for one for every two cores.
@@ -159,8 +161,9 @@ impl Default for Config {
             without_majority: WithoutMajority::Read,
             drain_ms: 1_000,
             farewell_ms: 500,
-            pool_mode: PoolMode::Transaction,
-            consistency: Consistency::Session,
+            pool_mode: PoolMode::Auto,
+            read_route: ReadRoute::Split,
+            consistency: Consistency::Fresh,
             workers: 0,
             pool_size: 20,
             pool_size_min: 0,
@@ -307,13 +310,33 @@ pub enum WithoutMajority {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PoolMode {
-    /// For each transaction. What a session must keep longer, keeps the connection with it.
+    /// Like `session`, but like `transaction` for logins to a database with distributed tables.
     #[default]
+    Auto,
+    /// For each transaction. Session state that cannot move to another connection pins the session.
     Transaction,
-    /// A connection of its own, for all its life.
+    /// Each client has its own backend.
     Session,
     /// For each request, which must not leave a transaction open.
     Statement,
+}
+
+impl PoolMode {
+    /// The mode in a database without distributed tables.
+    pub(crate) fn usual(self) -> Self {
+        if self == Self::Auto { Self::Session } else { self }
+    }
+}
+
+/// Where the read endpoint runs writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReadRoute {
+    /// On the primary, as the split endpoint does.
+    #[default]
+    Split,
+    /// On the session's node (multi-master replication).
+    Any,
 }
 
 /// How consistent the reads of a session are (`synapsedb.consistency`).
@@ -323,19 +346,22 @@ pub enum Consistency {
     /// Each transaction reads from whichever node has the least to do, as far as that node is.
     Eventual,
     /// A session sees what it has written and what it has seen, and stays on its node while that serves.
-    #[default]
     Session,
+    /// Also, a read that the router sends to a replica sees every commit that the primary has acknowledged.
+    #[default]
+    Fresh,
     /// A transaction sees all that was acknowledged to anybody before it began.
     Global,
 }
 
 impl Consistency {
-    const ALL: [Self; 3] = [Self::Eventual, Self::Session, Self::Global];
+    const ALL: [Self; 4] = [Self::Eventual, Self::Session, Self::Fresh, Self::Global];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Eventual => "eventual",
             Self::Session => "session",
+            Self::Fresh => "fresh",
             Self::Global => "global",
         }
     }
@@ -349,7 +375,7 @@ impl Consistency {
     pub(crate) fn keeps_home(self) -> bool {
         match self {
             Self::Eventual => false,
-            Self::Session | Self::Global => true,
+            Self::Session | Self::Fresh | Self::Global => true,
         }
     }
 }

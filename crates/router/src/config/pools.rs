@@ -64,7 +64,7 @@ mod tests {
             ..Config::default()
         };
         for (user, database, mode, size) in [
-            ("ada", "other", PoolMode::Transaction, 20),
+            ("ada", "other", PoolMode::Auto, 20),
             ("batch", "other", PoolMode::Statement, 2),
             ("batch", "app", PoolMode::Session, 5),
             ("ada", "app", PoolMode::Statement, 5),

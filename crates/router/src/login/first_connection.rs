@@ -9,14 +9,14 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::quote;
 
 use super::Refusal;
-use crate::config::{Endpoint, PoolMode};
+use crate::config::Endpoint;
 use crate::metrics::RefusalReason;
 use crate::route::choose::RouteError;
 use crate::route::connect::{ConnectFailure, Requester, other_verifier, reach};
 use crate::route::token::ReadState;
 use crate::route::{Routes, slots};
 use crate::servers::account::Account;
-use crate::servers::baseline::{Baseline, Parameters};
+use crate::servers::baseline::{Baseline, Parameters, REPLICATION, SESSION_POOLING};
 use crate::servers::connect_error::ConnectError;
 use crate::servers::connection::{self, Connection, NewConnection, QueryError};
 use crate::servers::dial::Address;
@@ -27,11 +27,16 @@ use crate::servers::session_state::{IS_IN_TEMPORARY_SCHEMA, TEMPORARY_SCHEMA};
 use crate::servers::settings::Settings;
 use crate::session::Greeting;
 use crate::session::startup_settings::{self, StartupSettings, unescaped, words};
+use crate::wire::messages::Failure;
 
 /// The server connection that a client requests.
 #[derive(Clone, Copy)]
 pub(crate) struct ConnectionRequest<'a> {
     pub(crate) endpoint: Endpoint,
+    /// The endpoint whose rules route the session.
+    pub(crate) policy: Endpoint,
+    /// The pool mode gives the client its own backend.
+    pub(crate) has_own_backend: bool,
     /// The router settings from its startup packet.
     pub(crate) startup_settings: &'a StartupSettings,
     /// The role may log in to the database, as far as is known.
@@ -40,13 +45,6 @@ pub(crate) struct ConnectionRequest<'a> {
     pub(crate) replicates: bool,
     /// The database may have a login event trigger, which must fire for the client.
     pub(crate) has_login_trigger: bool,
-}
-
-impl ConnectionRequest<'_> {
-    /// Whether the client keeps its first connection, regardless of its startup packet.
-    fn keeps(self, account: &Account) -> bool {
-        self.replicates || account.pooling.get().mode == PoolMode::Session
-    }
 }
 
 /// The effect of a startup packet with these parameters.
@@ -59,15 +57,13 @@ pub(crate) async fn find(
     parameters: &Parameters,
     wish: ConnectionRequest<'_>,
 ) -> Result<(Rc<Baseline>, Greeting), Refusal> {
-    let pooled = !wish.keeps(account);
-    if pooled
-        && !wish.has_login_trigger
-        && wish.known
-        && let Some(baseline) = account.baseline(parameters)
-    {
+    let pooled = !wish.replicates && !wish.has_own_backend;
+    let known = account.baseline(parameters).filter(|_| wish.known && !wish.has_login_trigger);
+    if let Some(baseline) = known.clone().filter(|_| pooled) {
         return Ok((baseline, Greeting::default()));
     }
-    let kept = startup_settings::place(wish.startup_settings, wish.endpoint, wish.replicates);
+    let may_read = !wish.replicates && !wish.has_login_trigger;
+    let kept = startup_settings::place(wish.startup_settings, wish.policy, may_read);
     // A pooled session is routed to its requested node per transaction.
     let mut place = if pooled { (Route::at(wish.endpoint).to, None) } else { kept };
     if place.0 == Endpoint::Write && is_logical_replication(parameters) {
@@ -75,35 +71,41 @@ pub(crate) async fn find(
         let node = slots::claim(routes).await.map_err(refuse)?;
         place = node.map_or(place, |node| (Endpoint::Read, Some(node)));
     }
-    let mut first = open(routes, account, parameters, wish, pooled, place).await?;
+    let examines = !wish.replicates && known.is_none();
+    let mut first = open(routes, account, parameters, wish, examines, place).await?;
     if pooled && first.initial.dedicated.is_some() && place != kept {
         place = kept;
-        first = open(routes, account, parameters, wish, pooled, place).await?;
+        first = open(routes, account, parameters, wish, examines, place).await?;
     }
     let FirstConnection { opened, initial, address } = first;
     let (mut server, notices) = (Box::new(opened.server), opened.notices);
-    let dedicated = match (wish.replicates, pooled) {
-        (true, _) => Some("replication"),
-        (false, true) => initial.dedicated,
-        (false, false) => Some("session pooling"),
-    };
-    server.reported = routes.servers.settings.intern(Settings::clone(&server.reported));
-    server.reported_first = Rc::clone(&server.reported);
-    let baseline = Rc::new(Baseline {
-        parameters: parameters.clone(),
-        packet: server.packet.clone(),
-        statement_timeout_ms: initial.statement_timeout_ms,
-        settings: Rc::clone(&server.startup),
-        reported: Rc::clone(&server.reported),
-        initial: initial.values,
-        defaults: server.defaults.clone(),
-        notices,
-        dedicated,
+    let startup = Rc::clone(known.as_ref().map_or(&server.startup, |known| &known.settings));
+    server.begin_with(&startup, &routes.servers.settings);
+    let reported = Rc::clone(&server.reported);
+    let baseline = Rc::new(match known {
+        Some(known) => {
+            server.defaults.clone_from(&known.defaults);
+            Baseline { reported, notices, ..Baseline::clone(&known) }
+        }
+        None => Baseline {
+            parameters: parameters.clone(),
+            packet: server.packet.clone(),
+            statement_timeout_ms: initial.statement_timeout_ms,
+            settings: startup,
+            reported,
+            initial: initial.values,
+            defaults: server.defaults.clone(),
+            notices,
+            dedicated: initial.dedicated.or(wish.replicates.then_some(REPLICATION)),
+        },
     });
-    if dedicated.is_some() {
+    if examines && baseline.dedicated.is_none() {
+        account.remember(&baseline);
+    }
+    if let Some(why) = baseline.dedicated.or((!pooled).then_some(SESSION_POOLING)) {
+        let baseline = Rc::new(Baseline { dedicated: Some(why), ..Baseline::clone(&baseline) });
         return Ok((baseline, Greeting { server: Some((server, place.0)) }));
     }
-    account.remember(&baseline);
     account.pool(&routes.servers, &address).adopt(server, &baseline);
     Ok((baseline, Greeting::default()))
 }
@@ -135,7 +137,7 @@ async fn open(
     account: &Account,
     parameters: &Parameters,
     wish: ConnectionRequest<'_>,
-    pooled: bool,
+    examines: bool,
     (to, only): (Endpoint, Option<NodeId>),
 ) -> Result<FirstConnection, Refusal> {
     // The slot node must have the publications that were created on the primary.
@@ -146,34 +148,32 @@ async fn open(
     let patience = (Requester::Newcomer, routes.servers.config().node_wait(to));
     let first = reach(routes, to, &reading, patience, async |address| {
         let begun = async {
-            let begun = begin(routes, account, &address, parameters, pooled).await;
-            begun.map_err(CheckoutError::Connect)
+            match begin(routes, account, &address, parameters, examines).await {
+                // No other client gives up its backend, so waiting is pointless.
+                Err(error) if wish.has_own_backend && error.is_too_many() => Ok(Err(error)),
+                begun => begun.map(Ok).map_err(CheckoutError::Connect),
+            }
         };
-        let (opened, initial) = routes.while_it_serves(to, &address, begun).await?;
-        Ok(FirstConnection { opened, initial, address })
+        let begun = routes.while_it_serves(to, &address, begun).await?;
+        let begun = begun.map_err(|error| ConnectFailure::Connect(address.node, error));
+        Ok(begun.map(|(opened, initial)| FirstConnection { opened, initial, address }))
     });
-    first.await.map_err(|unreached| refusal(routes, wish, to, unreached))
+    first.await.flatten().map_err(|unreached| refusal(routes, wish, to, unreached))
 }
 
-/// Opens a session with this packet and, if it will be pooled, queries the settings that the packet has set.
+/// Opens a session with this packet and, if the router `examines` it, queries the settings that the packet has set.
 async fn begin(
     routes: &Rc<Routes>,
     account: &Account,
     address: &Rc<Address>,
     parameters: &Parameters,
-    pooled: bool,
+    examines: bool,
 ) -> Result<(NewConnection, InitialState), ConnectError> {
     let keys = account.keys();
     let opened = connection::open(address, parameters, keys.as_ref(), &routes.servers).await;
-    match &opened {
-        Ok(_) => routes.servers.reached(address.node),
-        Err(error) => {
-            routes.servers.failed_to_reach(address.node, error);
-            routes.servers.make_room(&account.user, error);
-        }
-    }
+    routes.servers.note_attempt(address.node, &account.user, opened.as_ref().err());
     let mut opened = opened?;
-    if !pooled {
+    if !examines {
         return Ok((opened, InitialState::default()));
     }
     let initial = understand(routes, &mut opened.server, parameters).await;
@@ -259,6 +259,15 @@ fn refusal(
             if sqlstate == "28P01" && wish.known && node != routes.cluster.own =>
         {
             Refusal::new(RefusalReason::Password, &other_verifier(node))
+        }
+        ConnectFailure::Connect(node, error) if wish.has_own_backend && error.is_server_full() => {
+            let failure = Failure::new(
+                "53300",
+                format!("sorry, too many clients already: the server of node {node} is full"),
+                "Close sessions that are not in use, raise max_connections, or let clients share connections with \
+                 `synapsedb config set router.pool_mode transaction`.",
+            );
+            Refusal::new(RefusalReason::ServerNotNow, &failure)
         }
         ConnectFailure::Connect(_, ConnectError::Refused { raw, sqlstate, .. }) => {
             let why = match sqlstate.as_str() {

@@ -52,6 +52,9 @@ pub(crate) struct Role {
     /// The database may have a login event trigger. The server clears this flag at the first login without one.
     #[serde(default)]
     pub(crate) has_login_trigger: bool,
+    /// The `synapsedb.route` that the role or the database sets.
+    #[serde(default)]
+    pub(crate) route: Option<String>,
 }
 
 impl Role {
@@ -173,6 +176,7 @@ impl Catalog {
             database_digest: row.get(11),
             is_local: row.get(12),
             has_login_trigger: row.get(13),
+            route: row.get(14),
         }))
     }
 

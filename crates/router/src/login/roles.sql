@@ -23,7 +23,15 @@ select case when r.rolvaliduntil < pg_catalog.now() then null else r.rolpassword
        case when d.oid is not null then coalesce(settings.in_database, '') end as database_digest,
        r.oid = 10 or r.rolname = session_user as is_local,
        -- PostgreSQL 17 added this column.
-       coalesce((pg_catalog.to_jsonb(d) ->> 'dathasloginevt')::boolean, false) as has_login_trigger
+       coalesce((pg_catalog.to_jsonb(d) ->> 'dathasloginevt')::boolean, false) as has_login_trigger,
+       (
+           select pg_catalog.split_part(setting, '=', 2)
+           from pg_catalog.pg_db_role_setting as s, pg_catalog.unnest(s.setconfig) as setting
+           where s.setrole in (0, r.oid) and s.setdatabase in (0, d.oid)
+               and pg_catalog.starts_with(pg_catalog.lower(setting), 'synapsedb.route=')
+           order by s.setrole desc, s.setdatabase desc
+           limit 1
+       ) as route
 from pg_catalog.pg_authid as r
 left join pg_catalog.pg_database as d on d.datname = $2
 cross join lateral (

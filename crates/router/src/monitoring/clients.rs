@@ -33,7 +33,7 @@ pub struct ClientSession {
     pub is_waiting: bool,
     /// The node and the process ID of its server connection.
     pub backend: Option<(NodeId, u32)>,
-    /// How long ago the client last requested a server connection.
+    /// How long ago the client last requested a server connection, or its own backend was started.
     pub checkout_age: Option<Duration>,
 }
 
@@ -51,8 +51,11 @@ impl Handle {
                 address: session.client.address,
                 connected_at: session.client.since,
                 is_waiting: session.activity == Activity::Waiting,
+                checkout_age: match &session.server {
+                    Some(server) if session.dedicated => server.since.elapsed().ok(),
+                    Some(_) | None => session.asked,
+                },
                 backend: session.server.map(|server| (server.node, server.pid)),
-                checkout_age: session.asked,
             })
             .collect()
     }

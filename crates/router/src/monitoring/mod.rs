@@ -242,7 +242,7 @@ impl Handle {
             split_listen: self.split_listen.map(|address| address.to_string()),
             tls: overview.admission.tls.is_some(),
             primary: overview.cluster.state.borrow().primary.map(NodeId::get),
-            pool_mode: overview.config().pool_mode,
+            pool_mode: overview.config().pool_mode.usual(),
             clients: overview.admission.clients.taken(),
             clients_max: overview.clients_max(),
             endpoints: snapshot::endpoints(overview, &snapshots),

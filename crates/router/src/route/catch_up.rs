@@ -130,7 +130,9 @@ impl RequiredPositions {
         positions: &Positions,
     ) -> Result<Self, RouteError> {
         let acknowledged = match reading.consistency {
-            Consistency::Eventual | Consistency::Session => VersionVector::new(),
+            Consistency::Eventual | Consistency::Session | Consistency::Fresh => {
+                VersionVector::new()
+            }
             Consistency::Global => {
                 let writers = visibility::writers(&routes.cluster.state.borrow());
                 visibility::everything(&writers, positions).map_err(RouteError::PositionsUnknown)?
@@ -159,7 +161,7 @@ impl RequiredPositions {
 }
 
 /// Waits until a node has reached the target positions.
-async fn wait_for_position(
+pub(super) async fn wait_for_position(
     routes: &Routes,
     database: &str,
     node: NodeId,

@@ -97,6 +97,15 @@ impl Cluster {
         state.databases.existing.values().any(|one| one.suspended.is_some() && one.name == database)
     }
 
+    /// Whether a database has distributed tables.
+    pub(crate) fn is_distributed(&self, database: &str) -> bool {
+        let Some((shards, id)) = self.shards.as_ref().zip(self.database_id(database)) else {
+            return false;
+        };
+        shards.catalog(id).is_some()
+            || self.state.borrow().shards_in(id).is_some_and(|map| map.has_owners())
+    }
+
     /// The identifier of a database, if it is replicated.
     pub(crate) fn database_id(&self, database: &str) -> Option<DatabaseId> {
         if self.is_main(database) {

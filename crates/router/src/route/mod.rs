@@ -20,6 +20,7 @@ use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{EndRequest, SessionEntry};
 use choose::{RouteError, Target, choose, hears_majority};
 use cluster::Cluster;
+use freshness::FreshReads;
 use lagging::LaggingNodes;
 use positions::PositionPollers;
 use token::ReadState;
@@ -30,6 +31,7 @@ pub(crate) mod cluster;
 pub(crate) mod connect;
 pub(crate) mod default_scopes;
 pub(crate) mod effect_catalogs;
+pub(crate) mod freshness;
 mod lagging;
 pub(crate) mod permit;
 pub(crate) mod positions;
@@ -57,6 +59,7 @@ pub(crate) struct Routes {
     /// The number of this worker's sessions, by home node.
     homed: RefCell<HashMap<NodeId, Rc<Cell<u64>>>>,
     pollers: PositionPollers,
+    fresh_reads: FreshReads,
     /// Limits the number of sessions that wait for other nodes to catch up.
     waits: Semaphore,
     /// When a read last went to another zone because the local zone had not caught up.
@@ -97,6 +100,7 @@ impl Routes {
             table: RefCell::new(nowhere),
             homed: RefCell::default(),
             pollers: PositionPollers::default(),
+            fresh_reads: FreshReads::default(),
             waits: Semaphore::new(catch_up::WAITS_MAX),
             left_zone_at: Cell::new(None),
         };
@@ -155,7 +159,7 @@ impl Routes {
                     && self.servers.passage(reader.address.node) == BreakerState::Closed
             }) && self.left_zone_at.get().is_none_or(|at| at.elapsed() >= ZONE_RETURN_DELAY)
         };
-        if (reading.consistency.keeps_home() || reading.listens)
+        if (reading.consistency.keeps_home() || reading.listens || reading.has_backend)
             && !reading.leaves
             && !reading.roams
             && let Some(home) = readers.iter().find(|reader| is_home(reader)).filter(is_sound)

@@ -44,7 +44,7 @@ impl Routes {
             self.cluster.state.borrow().present().map(|(node, _)| node).collect();
         let needed: BTreeSet<NodeId> = match reading.consistency {
             Consistency::Global => members.clone(),
-            Consistency::Eventual | Consistency::Session => {
+            Consistency::Eventual | Consistency::Session | Consistency::Fresh => {
                 reading.token.iter().map(|(origin, _)| origin).chain(reading.home).collect()
             }
         };

@@ -33,10 +33,17 @@ impl ServerQuery for IsTerminatedByUser {
 }
 
 /// Whether a user has caused the loss of this connection. If its node cannot confirm that, the loss is a failure.
-pub(crate) async fn is_deliberate(cluster: &Cluster, server: &Connection) -> bool {
+/// The connection `is_private` if only one client has used it for some time.
+pub(crate) async fn is_deliberate(
+    cluster: &Cluster,
+    server: &Connection,
+    is_private: bool,
+) -> bool {
     match server.fatal.as_ref().and_then(|fatal| error_field(&fatal[HEADER_BYTES..], b'C')) {
         // idle_in_transaction_session_timeout and transaction_timeout
         Some("25P03" | "25P04") => true,
+        // A protocol violation, a dropped database and idle_session_timeout
+        Some("08P01" | "57P04" | "57P05") => is_private,
         Some("57P01") if away(cluster, server.node()).is_none() => {
             let query = IsTerminatedByUser(server.cancel.pid(), server.opened.elapsed());
             query.on(cluster, server.node()).await == Some(true)

@@ -27,6 +27,8 @@ pub(crate) struct ReadState {
     pub(crate) leaves: bool,
     /// The session listens on its home node, and therefore stays there.
     pub(crate) listens: bool,
+    /// The session has its own backend on its home node, and therefore stays there at every consistency level.
+    pub(crate) has_backend: bool,
     /// The session has written, or may have, on its home node, and reads from the least loaded node.
     pub(crate) roams: bool,
     /// The session reads from this node and no other.
@@ -47,10 +49,12 @@ impl ReadState {
         }
         match self.consistency {
             Consistency::Eventual => false,
-            Consistency::Session if self.home == Some(node) => {
+            Consistency::Session | Consistency::Fresh if self.home == Some(node) => {
                 !self.settled && !self.token.is_empty()
             }
-            Consistency::Session => self.home.is_some() || !self.token.is_empty(),
+            Consistency::Session | Consistency::Fresh => {
+                self.home.is_some() || !self.token.is_empty()
+            }
             Consistency::Global => true,
         }
     }

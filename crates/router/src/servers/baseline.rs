@@ -14,6 +14,10 @@ use super::settings::{APPLICATION, Interner, Settings};
 /// The parameters of a startup packet: names and values.
 pub(crate) type Parameters = Vec<(String, String)>;
 
+/// The reasons for a dedicated connection that do not depend on the settings of the packet.
+pub(crate) const SESSION_POOLING: &str = "session pooling";
+pub(crate) const REPLICATION: &str = "replication";
+
 /// The effect of a startup packet.
 #[derive(Clone, Debug)]
 pub(crate) struct Baseline {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -28,7 +29,7 @@ use super::pending_responses::PendingResponses;
 use super::placeholders::Names;
 use super::prepared::PreparedStatements;
 use super::sequence_state::Residue;
-use super::settings::{Settings, is_local_scope};
+use super::settings::{Interner, Settings, is_local_scope};
 use super::slots::Slot;
 use super::trailing_call::TrailingCall;
 use crate::wire::messages;
@@ -54,7 +55,11 @@ pub(crate) struct Connection {
     /// The initial value of the parameter `role`, if it is known.
     pub(crate) initial_role: Option<String>,
     /// An event trigger may have created state at login, which a reset would remove.
-    pub(super) has_login_trigger: bool,
+    pub(crate) has_login_trigger: bool,
+    /// A digest of the role and database settings with which the session has started.
+    pub(crate) role_settings: String,
+    /// The database has `synapsedb.mark_commit()`.
+    pub(crate) has_marker_function: bool,
     /// The role and database settings at the time the connection was opened, if they are known.
     pub(crate) defaults: Option<Rc<Settings>>,
     /// The settings from its startup packet, which RESET restores.
@@ -116,7 +121,7 @@ pub(crate) struct Connection {
     /// When the connection was last released.
     pub(crate) used: Instant,
     /// One of the router's own queries was abandoned, and its response must not reach a client.
-    pub(super) is_cut: bool,
+    pub(crate) is_cut: bool,
     failed: watch::Receiver<BTreeSet<NodeId>>,
     _listed: BackendRegistration,
 }
@@ -135,6 +140,39 @@ impl Connection {
 
     pub(crate) fn node(&self) -> NodeId {
         self.cancel.address.node
+    }
+
+    /// Records the settings of the startup packet with which the connection has just been opened.
+    pub(crate) fn begin_with(&mut self, startup: &Rc<Settings>, interner: &Interner) {
+        self.reported = interner.intern(Settings::clone(&self.reported));
+        self.reported_first = Rc::clone(&self.reported);
+        (self.startup, self.applied) = (Rc::clone(startup), Rc::clone(startup));
+    }
+
+    /// Reads what the server sends while no request is in progress, and records notifications and a fatal error.
+    /// Returns false if the connection is lost. Otherwise the task is woken when more arrives.
+    pub(crate) fn poll_idle(&mut self, cx: &mut Context<'_>, scratch: &mut [u8]) -> bool {
+        loop {
+            while let Ok(Some((tag, length))) = messages::header(&self.inbox)
+                && let whole = messages::HEADER_BYTES + length
+                && whole <= self.inbox.len()
+            {
+                let message = Bytes::from_iter(self.inbox.drain(..whole));
+                self.note_side_effects(tag, message.slice(messages::HEADER_BYTES..));
+            }
+            if self.is_cut || self.fatal.is_some() {
+                return false;
+            }
+            // The caller forwards the notifications first, so a client that does not read holds up its server.
+            if !self.heard.is_empty() || self.io.poll_readable(cx).is_pending() {
+                return true;
+            }
+            match self.io.poll_take(cx, scratch) {
+                Poll::Pending => return true,
+                Poll::Ready(Ok(0) | Err(_)) => return false,
+                Poll::Ready(Ok(read)) => self.inbox.extend_from_slice(&scratch[..read]),
+            }
+        }
     }
 
     /// Whether the connection can be assigned without changes.
@@ -180,8 +218,17 @@ impl Connection {
         &mut self,
         request: &[u8],
     ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
-        let result = self.unless_failed(async |server| server.exchange(request).await).await;
-        let result = result.map_err(QueryError::Broken)?;
+        self.request_observing(request, |_, _| {}).await
+    }
+
+    /// Like [`request`](Self::request), and passes the type and the body of each response to `observe`.
+    pub(crate) async fn request_observing(
+        &mut self,
+        request: &[u8],
+        observe: impl FnMut(u8, &[u8]),
+    ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        let result = self.unless_failed(async |server| server.exchange(request, observe).await);
+        let result = result.await.map_err(QueryError::Broken)?;
         self.is_cut |= matches!(result, Err(QueryError::Broken(_)));
         result
     }
@@ -215,7 +262,7 @@ impl Connection {
     /// Reads the initial commit scope, which can come from the role, the database or the server's configuration.
     async fn read_initial_scope(&mut self) -> io::Result<()> {
         let sql = format!("{INITIAL_STATE},\n{SERVER_START}");
-        self.starts_global = match self.exchange(&query(&sql)?).await {
+        self.starts_global = match self.exchange(&query(&sql)?, |_, _| {}).await {
             Ok(rows) => {
                 let column = |at: usize| rows.first()?.get(at)?.as_deref();
                 self.starts_serializable = column(1) == Some("serializable");
@@ -225,8 +272,10 @@ impl Connection {
                 self.initial_role = column(3).map(str::to_owned);
                 self.has_login_trigger = column(4) == Some("t");
                 self.starts_with_partial_tables = column(5) == Some("t");
-                self.sequence_function = column(6).and_then(|oid| oid.parse().ok());
-                self.start = column(7).unwrap_or_default().to_owned();
+                self.has_marker_function = column(6) == Some("t");
+                self.role_settings = column(7).unwrap_or_default().to_owned();
+                self.sequence_function = column(8).and_then(|oid| oid.parse().ok());
+                self.start = column(9).unwrap_or_default().to_owned();
                 column(0).is_some_and(|scope| !is_local_scope(scope))
             }
             // The scope is then checked at every commit.
@@ -236,7 +285,11 @@ impl Connection {
         Ok(())
     }
 
-    async fn exchange(&mut self, request: &[u8]) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+    async fn exchange(
+        &mut self,
+        request: &[u8],
+        mut observe: impl FnMut(u8, &[u8]),
+    ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
         self.io.say(request).await.map_err(QueryError::Broken)?;
         let (mut rows, mut failed) = (Vec::new(), None);
         let mut buffer = BytesMut::from(std::mem::take(&mut self.inbox).as_slice());
@@ -244,6 +297,7 @@ impl Connection {
             let (tag, body) = next_message(&mut self.io, &mut buffer, usize::MAX)
                 .await
                 .map_err(QueryError::Broken)?;
+            observe(tag, &body);
             match tag {
                 FUNCTION_CALL_RESPONSE => {
                     rows.push(vec![
@@ -514,6 +568,8 @@ fn new(io: Socket, cancel: Rc<CancelKey>, reported: Settings, servers: &Servers)
         usage: Usage::default(),
         initial_role: None,
         has_login_trigger: false,
+        role_settings: String::new(),
+        has_marker_function: false,
         defaults: None,
         startup: Rc::clone(&none),
         applied: none,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use synapsedb_cluster::peers;
+use synapsedb_core::ids::NodeId;
 
 use super::Servers;
 use super::connect_error::ConnectError;
@@ -14,6 +15,13 @@ const SERVICE: &str = "router.make_room";
 const INTERVAL: Duration = Duration::from_millis(250);
 
 impl Servers {
+    /// Records the result of an attempt to open a connection outside a pool.
+    pub(crate) fn note_attempt(&self, node: NodeId, user: &str, error: Option<&ConnectError>) {
+        let Some(error) = error else { return self.reached(node) };
+        self.failed_to_reach(node, error);
+        self.make_room(user, error);
+    }
+
     /// Frees connections after a limit was reached: those of the role, or of all roles if the server is full.
     pub(crate) fn make_room(&self, user: &str, error: &ConnectError) {
         if !error.is_too_many() {

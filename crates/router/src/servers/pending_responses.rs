@@ -19,8 +19,8 @@ enum PendingResponse {
     Description(StatementId),
     /// ParseComplete or CloseComplete of a statement that exists only for one response.
     Answer,
-    /// ParseComplete of a substitute for a client's statement that the server already has.
-    Faked,
+    /// ParseComplete of a statement on the client's own backend, or of a substitute for one that the server already has.
+    Named,
     /// The error of a Parse with a duplicate name.
     Taken,
     /// ParseComplete or CloseComplete that the client waits for, and that changes nothing here.
@@ -144,8 +144,9 @@ impl PendingResponses {
         self.due.push_back(PendingResponse::Answer);
     }
 
-    pub(crate) fn faked(&mut self) {
-        self.due.push_back(PendingResponse::Faked);
+    /// A Parse was sent that gives the client a statement name, and the connection no statement of the router.
+    pub(crate) fn names_statement(&mut self) {
+        self.due.push_back(PendingResponse::Named);
     }
 
     /// A Parse with a duplicate name was sent.
@@ -321,7 +322,7 @@ impl PendingResponses {
             PendingResponse::Parse(id) => {
                 Completion { is_name: true, statement: Some((id, true)), ..done(Verdict::Pass) }
             }
-            PendingResponse::Faked | PendingResponse::Closed => {
+            PendingResponse::Named | PendingResponse::Closed => {
                 Completion { is_name: true, ..done(Verdict::Pass) }
             }
             PendingResponse::Unnamed | PendingResponse::Plain | PendingResponse::Taken => {
@@ -374,7 +375,7 @@ impl PendingResponses {
                 | PendingResponse::Injected(_)
                 | PendingResponse::Description(_)
                 | PendingResponse::Answer
-                | PendingResponse::Faked
+                | PendingResponse::Named
                 | PendingResponse::Plain
                 | PendingResponse::Taken
                 | PendingResponse::Closed
@@ -417,7 +418,7 @@ impl PendingResponses {
                     lost(SkippedMessage::Name);
                     lost(SkippedMessage::Statement(id));
                 }
-                PendingResponse::Faked | PendingResponse::Closed | PendingResponse::Deallocated => {
+                PendingResponse::Named | PendingResponse::Closed | PendingResponse::Deallocated => {
                     lost(SkippedMessage::Name)
                 }
                 PendingResponse::Taken => lost(SkippedMessage::Taken),
@@ -455,7 +456,7 @@ mod tests {
     #[test]
     fn responses_to_injected_messages_are_not_forwarded() {
         let mut expected = PendingResponses::default();
-        expected.faked();
+        expected.names_statement();
         expected.injected(Some(7));
         expected.parse(8);
         expected.evicted(5);

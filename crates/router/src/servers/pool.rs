@@ -18,7 +18,6 @@ use super::isolation::Claim;
 use super::lock_waits;
 use super::queue::{Queue, Waiter};
 use super::role_defaults;
-use super::settings::Settings;
 use super::shared_listener::SharedListener;
 use super::slots::Slots;
 
@@ -447,10 +446,7 @@ impl Pool {
                 Ok(mut server) => {
                     servers.reached(pool.address.node);
                     server.slot = Some(slot);
-                    server.reported = servers.settings.intern(Settings::clone(&server.reported));
-                    server.reported_first = Rc::clone(&server.reported);
-                    server.startup = Rc::clone(&baseline.settings);
-                    server.applied = Rc::clone(&baseline.settings);
+                    server.begin_with(&baseline.settings, &servers.settings);
                     pool.give_back(Box::new(server));
                 }
                 Err(error) => {

@@ -11,6 +11,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_core::shard::ShardMap;
 use tokio_util::sync::CancellationToken;
 
+use super::baseline::REPLICATION;
 use super::cancel_key::CancelKey;
 use super::subscriber::Subscriber;
 use crate::config::{CONSOLE_DATABASE, Endpoint};
@@ -98,11 +99,14 @@ pub(crate) fn primary_changed(primary: Option<NodeId>) -> Failure {
 pub(crate) const LOOK: &str = "Connect again. A transaction in progress was rolled back, unless its COMMIT had been \
      sent: in that case, check whether it took effect.";
 
+/// The advice for a client whose session ends while none of its requests can commit.
+pub(crate) const NO_EFFECT: &str = "Connect again. An open transaction was rolled back, and no request without a response has taken effect.";
+
 /// A client's current activity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Activity {
-    /// The client has no server connection and wants none.
+    /// The client has no request in progress, and at most an idle backend of its own.
     Idle,
     /// The client waits for a server connection.
     Waiting,
@@ -151,9 +155,11 @@ pub(crate) struct SessionEntry {
     pub(crate) route: Cell<Route>,
     /// The cancel key of the session's current server connection.
     pub(crate) current: RefCell<Option<Rc<CancelKey>>>,
-    /// The BackendKeyData body that the client knows, if its dedicated connection has been replaced.
-    pub(crate) former_key: OnceCell<bytes::Bytes>,
-    /// Why the session keeps its server connection between transactions.
+    /// The BackendKeyData body of the session's first dedicated connection, with which the client cancels.
+    pub(crate) backend_key: OnceCell<bytes::Bytes>,
+    /// The endpoint whose rules route the session. Those of the read endpoint apply only on request.
+    pub(crate) policy: Cell<Endpoint>,
+    /// Why the session cannot continue on another server connection.
     pub(crate) pin: Cell<Option<&'static str>>,
     /// The session's server connection is dedicated, and not part of a pool.
     pub(crate) dedicated: Cell<bool>,
@@ -190,11 +196,12 @@ impl SessionEntry {
     pub(crate) fn new(client: Client, secret: [u8; 4]) -> Self {
         Self {
             route: Cell::new(Route::at(client.endpoint)),
+            policy: Cell::new(client.endpoint),
             client: Arc::new(client),
             secret,
             activity: Cell::new(Activity::Idle),
             current: RefCell::default(),
-            former_key: OnceCell::new(),
+            backend_key: OnceCell::new(),
             pin: Cell::new(None),
             dedicated: Cell::new(false),
             asked: Cell::new(None),
@@ -270,12 +277,16 @@ impl SessionEntry {
         }
     }
 
-    /// Whether another agent could continue the session, because it has no server state between transactions.
+    /// Whether another agent could continue the session, because all its state can be restored.
     pub(crate) fn can_move(&self) -> bool {
         self.pin.get().is_none()
-            && !self.dedicated.get()
             && self.subscriber.get().is_none_or(|subscriber| subscriber.listener().is_none())
             && self.client.database != CONSOLE_DATABASE
+    }
+
+    /// Whether the session's connection stays checked out between transactions, so that they are not routed.
+    pub(crate) fn keeps_checkout(&self) -> bool {
+        self.pin.get().is_some_and(|pin| !self.dedicated.get() || pin == REPLICATION)
     }
 
     /// The node of the session's current server connection.
@@ -288,12 +299,11 @@ impl SessionEntry {
         self.route.get().to == Endpoint::Write && self.is_working_at(node)
     }
 
-    /// Whether the session has a transaction on a node. A session that keeps its connection between transactions cannot
+    /// Whether the session has a transaction on a node. A session that keeps its checkout between transactions cannot
     /// move and is not waited for, so it counts only during a global commit.
     pub(crate) fn is_working_at(&self, node: NodeId) -> bool {
-        let is_pooled = self.pin.get().is_none() && !self.dedicated.get();
         self.activity.get() == Activity::Active
-            && (is_pooled || self.commit.borrow().is_some())
+            && (!self.keeps_checkout() || self.commit.borrow().is_some())
             && self.node() == Some(node)
     }
 
@@ -315,7 +325,7 @@ impl SessionEntry {
         }
         let listener =
             self.subscriber.get().and_then(|subscriber| Some((subscriber, subscriber.listener()?)));
-        if self.client.endpoint != Endpoint::Read
+        if self.policy.get() != Endpoint::Read
             && let Some((subscriber, listener)) = listener
             && Some(listener.node()) != primary
         {

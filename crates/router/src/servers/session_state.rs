@@ -39,6 +39,8 @@ pub(crate) struct SessionState {
     pub(crate) pin: Option<&'static str>,
     /// The channels that the session listens on.
     pub(crate) channels: BTreeSet<String>,
+    /// The number of protocol-level prepared statements.
+    pub(crate) prepared: usize,
 }
 
 impl SessionState {
@@ -102,8 +104,8 @@ pub(crate) async fn look(
             }
             // A routine has run DEALLOCATE, which no command tag reports. Other clients would miss the statements.
             [Some(kind), None, Some(value)] if kind == "prepared" => {
-                server.is_cut |=
-                    value.parse().is_ok_and(|count: usize| count < server.prepared.count());
+                found.prepared = value.parse().unwrap_or(usize::MAX);
+                server.is_cut |= found.prepared < server.prepared.count();
             }
             _ => {}
         }

@@ -16,8 +16,9 @@ use crate::wire::handover::Ticket;
 pub(crate) enum Command {
     /// Cancel a session's running statement if the secret matches; responds when the server has been notified.
     Cancel { pid: u32, key: Bytes, done: oneshot::Sender<()> },
-    /// Cancel the global commit of the session whose dedicated server connection has this BackendKeyData body.
-    CancelCommit(Bytes, oneshot::Sender<()>),
+    /// Like `Cancel` for the session that has received this BackendKeyData body from a server; responds whether there
+    /// is such a session.
+    CancelDedicated(Bytes, oneshot::Sender<bool>),
     /// Publish a snapshot; responds when done.
     Look(oneshot::Sender<()>),
     /// Execute an admin command; responds when done.
@@ -129,9 +130,10 @@ impl Workers {
         }
     }
 
-    /// Cancels the global commit of the session whose dedicated server connection has this BackendKeyData body.
-    pub(crate) async fn cancel_commit(&self, key_data: Bytes) {
-        self.ask(|done| Command::CancelCommit(key_data.clone(), done)).await;
+    /// Like [`Self::cancel`] for the session that has received this BackendKeyData body from a server. Returns whether
+    /// there is such a session.
+    pub(crate) async fn cancel_dedicated(&self, key_data: Bytes) -> bool {
+        self.ask(|done| Command::CancelDedicated(key_data.clone(), done)).await.contains(&true)
     }
 
     /// Has a worker serve a client of the former agent.

@@ -10,7 +10,7 @@ use super::worker::Worker;
 use crate::config::Endpoint;
 use crate::route::cluster::Cluster;
 use crate::servers::account::Account;
-use crate::servers::baseline::Baseline;
+use crate::servers::baseline::{Baseline, REPLICATION};
 use crate::servers::session_entry::{Route, SessionEntry};
 
 /// A session's worker, role and database, startup parameters, and entry in the worker's session list.
@@ -32,7 +32,7 @@ impl SessionContext {
     }
 
     pub(super) fn is_replication(&self) -> bool {
-        self.baseline.dedicated == Some("replication")
+        self.baseline.dedicated == Some(REPLICATION)
     }
 
     /// Whether the transactions on the current server connection are endpoint transactions.
@@ -69,13 +69,16 @@ impl SessionContext {
 
     /// Whether reads may go to a node other than the one on which the session writes.
     pub(super) fn may_read_elsewhere(&self) -> bool {
-        self.entry.client.endpoint != Endpoint::Write && !self.route().guarded
+        let Route { to, guarded } = self.route();
+        self.policy() != Endpoint::Write
+            && !guarded
+            && !(to == Endpoint::Write && self.has_own_backend())
     }
 
     /// Whether the transaction is on its node only to write, so that the node does not become the session's home.
     pub(super) fn roams(&self) -> bool {
         let writes = self.route().to == Endpoint::Write;
-        writes && self.entry.client.endpoint == Endpoint::Split
+        writes && self.policy() == Endpoint::Split && !self.has_own_backend()
     }
 
     /// Pins the connection to the client from now on.
@@ -83,8 +86,23 @@ impl SessionContext {
         self.entry.pin.set(Some(why));
     }
 
+    /// Whether the session has state that would be lost with its server connection.
+    pub(super) fn is_pinned(&self) -> bool {
+        self.entry.pin.get().is_some()
+    }
+
+    /// Whether the session's transactions are routed to a backend that serves no other client.
+    pub(super) fn has_own_backend(&self) -> bool {
+        self.baseline.dedicated.is_some_and(|why| why != REPLICATION)
+    }
+
     /// Whether the session keeps its server connection between transactions.
     pub(super) fn keeps_server(&self) -> bool {
-        self.entry.pin.get().is_some()
+        self.is_pinned() || self.has_own_backend()
+    }
+
+    /// The endpoint whose rules route the session.
+    pub(super) fn policy(&self) -> Endpoint {
+        self.entry.policy.get()
     }
 }

@@ -6,6 +6,7 @@ use synapsedb_pg::sql::parse_settings::LITERALS;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::wire::backend;
 
+use super::backend::type_oids::{self, PARAMETER_DESCRIPTION, ROW_DESCRIPTION};
 use super::client::ClientStream;
 use super::commit::hidden_changes::HiddenChanges;
 use super::commit::outcome_marker::WROTE;
@@ -24,11 +25,13 @@ use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
 use crate::servers::trailing_call::TrailingCall;
-use crate::wire::messages::{self, HEADER_BYTES};
+use crate::wire::messages::{self, Failure, HEADER_BYTES};
 use crate::wire::splice::Splice;
 
 /// Longer messages are forwarded without being examined.
 const EXAMINED_BYTES_MAX: usize = 64 * 1024;
+/// The parameters that determine how the text of a statement is read. The server never reads it again.
+const READ_AT_PARSE: [&str; 2] = ["client_encoding", "standard_conforming_strings"];
 /// This message replaces CommandComplete if an Execute has reached its row limit.
 const PORTAL_SUSPENDED: u8 = b's';
 
@@ -38,6 +41,8 @@ pub(crate) struct Output<'a> {
     pub(super) onward: &'a [u8],
     /// The number of bytes consumed; the rest is an incomplete message.
     pub(super) used: usize,
+    /// The next message must not reach the client, whose session ends with this error.
+    pub(super) refusal: Option<Failure>,
 }
 
 /// A server has sent a message whose length field is too small.
@@ -80,7 +85,7 @@ impl ResponseForwarder<'_> {
         out: &'a mut Vec<u8>,
     ) -> Result<Output<'a>, InvalidLength> {
         let mut splice = Splice::new(data, out);
-        let mut at = 0;
+        let (mut at, mut refusal) = (0, None);
         while at < data.len() {
             let passing = server.passing.min(data.len() - at);
             if passing > 0 {
@@ -105,6 +110,14 @@ impl ResponseForwarder<'_> {
             let is_awaited = is_own && self.shards.awaits_plan()
                 || server.expected.describing().is_some()
                 || server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding);
+            let has_types = matches!(tag, ROW_DESCRIPTION | PARAMETER_DESCRIPTION);
+            if has_types && !is_awaited && !is_own && self.context.has_own_backend() {
+                let Some(body) = data.get(at + HEADER_BYTES..at + whole) else { break };
+                refusal = self.admit_types(server, tag, body).err();
+                if refusal.is_some() {
+                    break;
+                }
+            }
             if !is_awaited && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
                 let here = whole.min(data.len() - at);
                 if is_dropped {
@@ -139,7 +152,16 @@ impl ResponseForwarder<'_> {
             }
             at += whole;
         }
-        Ok(Output { onward: splice.finish(at), used: at })
+        Ok(Output { onward: splice.finish(at), used: at, refusal })
+    }
+
+    /// Checks the types in a description that the client is about to receive from its own backend.
+    fn admit_types(&mut self, server: &Connection, tag: u8, body: &[u8]) -> Result<(), Failure> {
+        if !type_oids::are_described(tag, body) {
+            return Ok(());
+        }
+        let data = || revalidation::data_identity(self.context, server).unwrap_or_default();
+        type_oids::admit(self.context, self.client, &mut self.settings.proof, data)
     }
 
     /// Inserts the results of the waits that have delayed the ReadyForQuery at `at`.
@@ -220,6 +242,14 @@ impl ResponseForwarder<'_> {
                     if LITERALS.contains(&name) {
                         // The statement may have computed the parameter's name.
                         self.settings.parse_state.note_literal_change();
+                    }
+                    if READ_AT_PARSE.contains(&name)
+                        && self.context.has_own_backend()
+                        && !self.statements.named.is_empty()
+                    {
+                        let why =
+                            "statements that were prepared with another encoding or string syntax";
+                        self.settings.proof.refute(self.context, why);
                     }
                     server.reported =
                         self.context.worker.servers.settings.with(&server.reported, name, value);
@@ -493,6 +523,7 @@ impl ResponseForwarder<'_> {
         }
         match body {
             b"DISCARD ALL\0" | b"DEALLOCATE ALL\0" => self.all_dropped(server),
+            b"DISCARD PLANS\0" if self.context.has_own_backend() => {}
             b"DISCARD PLANS\0" => self.statements.discard_literals(self.context),
             b"DEALLOCATE\0" => self.statements.named.deallocated(),
             _ => {}
@@ -505,7 +536,7 @@ impl ResponseForwarder<'_> {
 
     fn translate_error(&mut self, server: &mut Connection, body: &[u8]) -> Action {
         let severity = messages::error_field(body, b'V').unwrap_or_default();
-        if matches!(severity, "FATAL" | "PANIC") && !self.context.keeps_server() {
+        if matches!(severity, "FATAL" | "PANIC") && !self.context.is_replication() {
             // Only the server session ends. The client's error depends on the requests in progress.
             let mut message = Vec::new();
             messages::put_message(&mut message, backend::ERROR_RESPONSE, &[body]);
@@ -636,6 +667,7 @@ impl ResponseForwarder<'_> {
             self.routing.note_write(has_written);
             self.sequences.transaction_ended();
         }
+        self.routing.responded(status);
         if is_last {
             self.client.pacing.responded(!self.client.inbox.is_empty());
         }

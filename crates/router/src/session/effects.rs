@@ -35,7 +35,7 @@ pub(crate) struct SessionEffects {
     node: Option<NodeId>,
     catalog: Arc<NodeCatalog>,
     current: Examination,
-    /// The client uses the split endpoint.
+    /// The client's reads may be sent to a replica.
     is_split: bool,
     /// The catalog was validated for the current request.
     is_validated: bool,
@@ -92,7 +92,7 @@ impl SessionEffects {
         let database = context.cluster().effects.of(&context.account.database);
         let (node, current, is_validated, rejected_at, unverified) = Default::default();
         let catalog = database.on(context.cluster().own);
-        let is_split = context.entry.client.endpoint == Endpoint::Split;
+        let is_split = context.entry.client.endpoint != Endpoint::Write;
         Self { database, node, catalog, current, is_split, is_validated, rejected_at, unverified }
     }
 
@@ -126,6 +126,14 @@ impl SessionEffects {
     /// Whether a trigger on the current node can have one of these effects during a commit.
     pub(super) fn are_deferred(&self, any: &[Effect]) -> bool {
         self.catalog.snapshot().catalog.deferred().is_some_and(|effects| effects.has(any))
+    }
+
+    /// The digest of the stateful code on the current node, unless routines have changed since it was validated.
+    pub(super) fn stateful_code(&self, worker: &Worker) -> Option<u64> {
+        let snapshot = self.catalog.snapshot();
+        let is_current =
+            self.is_validated || snapshot.staleness(&worker.schema) != Staleness::Routines;
+        is_current.then(|| snapshot.catalog.stateful_code())
     }
 
     /// The combined effects of the stored code on a node.

@@ -5,6 +5,7 @@
 //! process the messages of each direction. Each of the other directories owns one part of the session's state, and
 //! contains the forwarding rules that depend on that part's private fields.
 
+mod backend;
 pub(crate) mod cancel;
 mod channel_use;
 mod client;

@@ -11,6 +11,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
 
 use super::*;
+use crate::config::{Consistency, ReadRoute};
 use crate::testing::{GossipStatus, node, state_at, view};
 use server::{PASSWORD, Server, USER};
 
@@ -70,6 +71,9 @@ fn config() -> Config {
         read_wait_ms: 200,
         write_wait_ms: 1_000,
         failed_login_delay_ms: 50,
+        pool_mode: PoolMode::Transaction,
+        read_route: ReadRoute::Any,
+        consistency: Consistency::Session,
         ..Config::default()
     }
 }

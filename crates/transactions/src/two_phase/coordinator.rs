@@ -124,6 +124,7 @@ fn start(two_phase: &Arc<TwoPhase>, request: CommitRequest) -> Arc<Attempt> {
         let result =
             Run { two_phase: &owner, attempt: &running, request: &request, branch }.run().await;
         (*running.changes.lock(), *running.activity.lock()) = (None, None);
+        owner.finished.fetch_add(1, std::sync::atomic::Ordering::AcqRel);
         running.result.send_replace(result);
         // The router may be between two calls.
         if started.elapsed() > POLL / 2 {

@@ -24,6 +24,7 @@ mod vote_sessions;
 mod voter;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -47,6 +48,7 @@ pub struct TwoPhase {
     announced: service::Announcements,
     decoder: decoder::Decoder,
     attempts: coordinator::Attempts,
+    finished: AtomicU64,
     group: commit_group::CommitGroup,
     positions: positions::Readers,
     rotation: Mutex<VoterRotation>,
@@ -75,6 +77,7 @@ impl TwoPhase {
             announced: service::Announcements::default(),
             decoder: decoder::Decoder::default(),
             attempts: coordinator::Attempts::default(),
+            finished: AtomicU64::new(0),
             group: Arc::default(),
             positions: Arc::default(),
             rotation: Mutex::default(),
@@ -87,6 +90,11 @@ impl TwoPhase {
             runtime: runtime::Handle::current(),
             stopped: Shutdown::new(),
         }
+    }
+
+    /// The number of transactions that this agent has coordinated. Each is counted before its client learns the result.
+    pub fn finished(&self) -> u64 {
+        self.finished.load(Ordering::Acquire)
     }
 
     /// Responds to the calls of other agents.

@@ -20,6 +20,10 @@ use crate::differential::shrink::Shrinker;
 pub struct Summary {
     /// The seeds of the schedules with a difference.
     pub failed_seeds: Vec<u64>,
+    /// The number of sessions that have continued after a switchover.
+    pub survivors: usize,
+    /// The number of sessions that a switchover has ended with an error.
+    pub ended_sessions: usize,
     rules: BTreeMap<String, Counts>,
     allowances: BTreeMap<Allowance, usize>,
 }
@@ -48,8 +52,11 @@ pub async fn run_seeds(
         let router = &fixture.routers[seed as usize % fixture.routers.len()];
         let mut generator = Generator::new(grammar, router, clients, seed);
         let mut runner = Runner::new(fixture, router);
-        for _ in 0..grammar.steps.max(1) {
-            let (rule, step) = generator.next_step(&runner)?;
+        for index in 0..grammar.steps.max(1) {
+            let (rule, step) = match fixture.has_switchovers && index == grammar.steps / 2 {
+                true => ("switchover", Step::parse(0, "\\switchover")?),
+                false => generator.next_step(&runner)?,
+            };
             runner.run(step).await;
             let counts = summary.rules.entry(rule.to_owned()).or_default();
             counts.steps += 1;
@@ -58,6 +65,8 @@ pub async fn run_seeds(
                 break;
             }
         }
+        summary.survivors += runner.switched.0;
+        summary.ended_sessions += runner.switched.1;
         for allowance in &runner.comparison.allowances {
             *summary.allowances.entry(*allowance).or_default() += 1;
         }
@@ -157,6 +166,13 @@ impl fmt::Display for Summary {
         writeln!(output, "{:24}{:8}{:8}", "total", self.steps(), self.errors())?;
         for (allowance, count) in &self.allowances {
             writeln!(output, "allowed {count} times: {}", allowance.description())?;
+        }
+        if self.survivors + self.ended_sessions > 0 {
+            let (survivors, ended) = (self.survivors, self.ended_sessions);
+            writeln!(
+                output,
+                "{survivors} sessions survived a switchover, and {ended} received an error"
+            )?;
         }
         write!(output, "{} failed seeds", self.failed_seeds.len())
     }

@@ -135,7 +135,9 @@ impl Connection {
             backend::COPY_DATA => replies.push(Reply::CopyData(escape(&body))),
             backend::ERROR_RESPONSE => {
                 let error = ServerError::parse(&body);
-                ensure!(!error.is_fatal(), "{error}");
+                if error.is_fatal() {
+                    return Err(anyhow::Error::msg(error));
+                }
                 replies.push(Reply::Error(error.sqlstate.clone()));
                 response.error.get_or_insert(error);
             }

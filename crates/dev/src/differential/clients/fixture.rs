@@ -25,8 +25,8 @@ pub struct Fixture {
     pub(super) plain: Servers,
     pub(super) nodes: Servers,
     pub(super) routers: Vec<Router>,
-    /// A superuser's session at the write endpoint that sees the commits of all nodes.
-    control: Session,
+    /// Whether the primary changes in the middle of each generated schedule.
+    pub(super) has_switchovers: bool,
     write_endpoint: Server,
     /// The superuser's login at the plain server. The test's roles have the same password.
     plain_login: Config,
@@ -66,8 +66,6 @@ impl Fixture {
         uninstall(&write_endpoint).await?;
         install(postgres.server(), &password, &schema).await?;
         install(&write_endpoint, &password, &schema).await?;
-        let control = write_endpoint.in_database(DATABASE).try_session().await?;
-        query(&control, "set synapsedb.consistency = global").await?;
         let nodes: Vec<_> =
             members.iter().map(|member| member.server.in_database(DATABASE)).collect();
         Ok(Self {
@@ -75,11 +73,17 @@ impl Fixture {
             plain: Servers::connect(&[plain]).await?,
             nodes: Servers::connect(&nodes).await?,
             routers,
-            control,
+            has_switchovers: false,
             write_endpoint,
             temporary,
             _postgres: postgres,
         })
+    }
+
+    /// Changes the primary of a temporary cluster in the middle of each generated schedule.
+    #[must_use]
+    pub fn with_switchovers(self, has_switchovers: bool) -> Self {
+        Self { has_switchovers, ..self }
     }
 
     /// Removes a temporary cluster, or the test's database and roles from a running cluster.
@@ -87,7 +91,7 @@ impl Fixture {
     /// # Errors
     /// When they cannot be dropped.
     pub async fn finish(self) -> Result<()> {
-        drop((self.nodes, self.control));
+        drop(self.nodes);
         match self.temporary {
             Some(_) => Ok(()),
             None => uninstall(&self.write_endpoint).await,
@@ -112,9 +116,23 @@ impl Fixture {
         config
     }
 
+    pub(super) fn switch_over(&self) -> Result<()> {
+        let cluster =
+            self.temporary.as_ref().context("a switchover requires a temporary cluster")?;
+        let data = cluster.data().to_string_lossy();
+        cluster.binary().output(&["switchover", "--data", &data]).map(drop)
+    }
+
+    /// Opens a superuser's session at the write endpoint that sees the commits of all nodes.
+    async fn control(&self) -> Result<Session, Failure> {
+        let session = self.write_endpoint.in_database(DATABASE).try_session().await?;
+        query(&session, "set synapsedb.consistency = global").await?;
+        Ok(session)
+    }
+
     pub(super) async fn compare_tables(&self) -> Result<(), Failure> {
         let expected = self.plain.rows(WRITTEN_ROWS).await?;
-        require_equal(&expected, &query(&self.control, WRITTEN_ROWS).await?)?;
+        require_equal(&expected, &query(&self.control().await?, WRITTEN_ROWS).await?)?;
         self.nodes.await_copies(WRITTEN_ROWS, &expected).await
     }
 
@@ -124,13 +142,14 @@ impl Fixture {
             for servers in [&self.plain, &self.nodes] {
                 servers.rows("execute cancel_sleepers").await?;
             }
-            let rows = query(&self.control, WRITTEN_ROWS).await?;
+            let control = self.control().await?;
+            let rows = query(&control, WRITTEN_ROWS).await?;
             let delete = "select public.delete_written_rows()";
             self.plain.rows(delete).await?;
             if !rows.is_empty() {
                 // Otherwise, a node could be empty because it has not applied the inserts yet.
                 self.nodes.await_copies(WRITTEN_ROWS, &rows).await?;
-                query(&self.control, delete).await?;
+                query(&control, delete).await?;
                 self.nodes.await_copies(WRITTEN_ROWS, &[]).await?;
             }
             router.empty_pools(DATABASE).await?;

@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use anyhow::{Context as _, Result};
 use synapsedb_pg::conn;
+use synapsedb_pg::wire::backend::ServerError;
 use tokio::time::timeout;
 
 use super::comparison::Comparison;
@@ -30,6 +31,8 @@ pub(super) struct Runner<'a> {
     pub(super) comparison: Comparison,
     /// The number of requests that failed on the plain server.
     pub(super) errors: usize,
+    /// The numbers of sessions that have survived a switchover, and that it has ended.
+    pub(super) switched: (usize, usize),
     fixture: &'a Fixture,
     router: &'a Router,
     clients: BTreeMap<u32, Client>,
@@ -55,7 +58,8 @@ pub async fn replay(fixture: &Fixture, schedule: &Schedule) -> Result<Option<Dif
     for step in &schedule.steps {
         let is_valid =
             runner.status(step.client).is_none() == matches!(step.action, Action::Connect(_));
-        if is_valid && runner.can_run(step.client) && !runner.has_failed() {
+        let can_run = step.action == Action::Switchover || is_valid && runner.can_run(step.client);
+        if can_run && !runner.has_failed() {
             runner.run(step.clone()).await;
         }
     }
@@ -65,7 +69,16 @@ pub async fn replay(fixture: &Fixture, schedule: &Schedule) -> Result<Option<Dif
 impl<'a> Runner<'a> {
     pub(super) fn new(fixture: &'a Fixture, router: &'a Router) -> Self {
         let (comparison, clients, steps) = (Comparison::default(), BTreeMap::new(), Vec::new());
-        Self { comparison, errors: 0, fixture, router, clients, steps, failure: None }
+        Self {
+            comparison,
+            errors: 0,
+            switched: (0, 0),
+            fixture,
+            router,
+            clients,
+            steps,
+            failure: None,
+        }
     }
 
     /// Returns the transaction status of a connected client on the plain server.
@@ -91,6 +104,7 @@ impl<'a> Runner<'a> {
                 self.request(&step, messages).await
             }
             Action::Terminate | Action::Drop => self.disconnect(&step).await,
+            Action::Switchover => self.switch_over().await,
         };
         if let Err(Failure { symptom, detail }) = result {
             self.failure = Some(Failure { symptom, detail: format!("{step}\n{detail}") });
@@ -149,6 +163,36 @@ impl<'a> Runner<'a> {
         client.compare_asynchronous_messages().await
     }
 
+    /// Changes the primary. Each session must then report that it or its transaction has ended, or continue unchanged.
+    async fn switch_over(&mut self) -> Result<(), Failure> {
+        self.fixture.switch_over()?;
+        let (probe, mut ended) = ([Message::Query("select".to_owned())], Vec::new());
+        for (number, client) in &mut self.clients {
+            let expected = send(&mut client.direct, &probe, None).await?;
+            let actual = send(&mut client.pooled, &probe, None).await;
+            let error = match &actual {
+                Ok(response) => response.error.as_ref(),
+                Err(error) => error.downcast_ref::<ServerError>(),
+            };
+            if error.is_some_and(|error| ["57P01", "40001"].contains(&error.sqlstate.as_str())) {
+                ended.push(*number);
+            } else {
+                self.comparison.check(*number, &expected, &actual?)?;
+            }
+        }
+        let mut own_locks = Vec::new();
+        for client in ended.iter().filter_map(|number| self.clients.remove(number)) {
+            own_locks
+                .push(format!("execute advisory_locks_of({})", client.direct.wire.backend_pid()));
+        }
+        for query in own_locks {
+            self.fixture.plain.await_rows(&query, &[]).await?;
+        }
+        self.switched.0 += self.clients.len();
+        self.switched.1 += ended.len();
+        self.await_equal_locks().await
+    }
+
     /// Disconnects, and waits until both sides have released the client's locks.
     async fn disconnect(&mut self, step: &Step) -> Result<(), Failure> {
         let client = self.clients.remove(&step.client).context("the client is not connected")?;
@@ -159,6 +203,10 @@ impl<'a> Runner<'a> {
             }
         }
         self.fixture.plain.await_rows(&own_locks, &[]).await?;
+        self.await_equal_locks().await
+    }
+
+    async fn await_equal_locks(&self) -> Result<(), Failure> {
         let locks = self.fixture.plain.rows("execute advisory_locks").await?;
         self.fixture.nodes.await_rows("execute advisory_locks", &locks).await
     }

@@ -33,6 +33,8 @@ pub(super) enum Action {
     Terminate,
     /// Closes the socket without a message.
     Drop,
+    /// Changes the primary. The client number has no meaning.
+    Switchover,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,6 +98,7 @@ impl Step {
             ("\\cancel", rest) => Action::Cancel(parse_request(rest)?),
             ("\\terminate", "") => Action::Terminate,
             ("\\drop", "") => Action::Drop,
+            ("\\switchover", "") => Action::Switchover,
             _ => Action::Request(parse_request(text)?),
         };
         Ok(Self { client, action, text: text.trim().to_owned() })

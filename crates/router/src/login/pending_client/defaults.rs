@@ -1,12 +1,40 @@
-//! Adds the default durability class and commit scope to a client's startup parameters.
+//! Adds the default durability class, commit scope and route to a client's startup parameters.
+
+use synapsedb_pg::sql::statement::OwnSetting;
 
 use super::PendingClient;
 use crate::config::{Endpoint, WithoutMajority};
 use crate::login::first_packet::StartupPacket;
 use crate::login::roles::Role;
-use crate::session::startup_settings;
+use crate::servers::settings::is_local_scope;
+use crate::session::startup_settings::{self, StartupSettings};
 
 impl PendingClient {
+    /// The router's own settings, with the route of the role or the database. The write endpoint has only one route.
+    pub(super) fn own_settings(&self, startup: &StartupPacket, role: &Role) -> StartupSettings {
+        let route = role.route.clone().filter(|_| self.endpoint != Endpoint::Write);
+        let default = route.map(|route| (OwnSetting::Route, route));
+        default.into_iter().chain(startup.settings.iter().cloned()).collect()
+    }
+
+    /// The endpoint whose rules route the session at first.
+    pub(super) fn policy(&self, startup: &StartupPacket, role: &Role) -> Endpoint {
+        if startup.replicates() {
+            return self.endpoint;
+        }
+        let settings = self.own_settings(startup, role);
+        let chosen = settings.iter().rfind(|(setting, _)| *setting == OwnSetting::CommitScope);
+        let scope = chosen.map(|(_, scope)| scope).or(role.commit_scope.as_ref());
+        let is_global = scope.is_some_and(|scope| !is_local_scope(scope));
+        let read_route = self.acceptor.worker.config().read_route;
+        startup_settings::policy(
+            self.endpoint,
+            read_route,
+            startup_settings::hint(&settings),
+            is_global,
+        )
+    }
+
     /// The startup parameters with the defaults that the router determines at login.
     pub(super) fn with_defaults(
         &self,
@@ -39,7 +67,8 @@ impl PendingClient {
         let is_chosen = role.is_some_and(|role| sets(&role.defaults))
             || startup.parameter("options").is_some_and(sets)
             || parameters.iter().any(|(name, _)| name.eq_ignore_ascii_case(SETTING));
-        let applies = self.endpoint != Endpoint::Read
+        let applies = role.map_or(self.endpoint, |role| self.policy(startup, role))
+            != Endpoint::Read
             && !startup.replicates()
             && worker.config().without_majority == WithoutMajority::Read
             && (cluster.is_main(database)

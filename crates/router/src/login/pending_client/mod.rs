@@ -23,12 +23,13 @@ use super::{
     Acceptor, LoginOutcome, Operator, Refusal, first_connection, host_rules, permission,
     revocation, tls, wrong_password,
 };
-use crate::config::{CONSOLE_DATABASE, Endpoint};
+use crate::config::{CONSOLE_DATABASE, Endpoint, PoolMode};
 use crate::metrics::RefusalReason;
 use crate::servers::account::Account;
 use crate::servers::baseline::Baseline;
 use crate::servers::session_entry::{Client, SessionEntry, draining};
-use crate::session::{Greeting, Session, startup_settings};
+use crate::session::startup_settings::{self, StartupSettings};
+use crate::session::{Greeting, Session};
 use crate::wire::messages::{Failure, HEADER_BYTES, error_field};
 use crate::wire::socket::Socket;
 
@@ -71,6 +72,7 @@ struct NewClient {
     account: Rc<Account>,
     baseline: Rc<Baseline>,
     greeting: Greeting,
+    settings: StartupSettings,
     slot: ClientSlot,
 }
 
@@ -164,7 +166,8 @@ impl PendingClient {
             lookup = current;
         }
         let role = lookup.role().ok_or_else(|| wrong_password(user))?;
-        startup_settings::check(&startup.settings, self.endpoint)
+        let settings = self.own_settings(startup, role);
+        startup_settings::check(&settings, self.endpoint)
             .map_err(|failure| Refusal::new(RefusalReason::Malformed, &failure))?;
         if database == CONSOLE_DATABASE {
             let may_change = permission::may_use_console(&worker.routes.cluster, user, Some(role))?;
@@ -180,7 +183,15 @@ impl PendingClient {
         let slot = counts.enter(&worker.config(), Some(role), user, database, slot);
         let slot = slot.map_err(|failure| Refusal::new(RefusalReason::TooManyClients, &failure))?;
         let parameters = self.with_defaults(startup, database, Some(role));
-        if account.is_held() && (role.has_login_trigger || account.baseline(&parameters).is_none())
+        let has_own_backend = match account.pooling.get().mode {
+            PoolMode::Auto => !worker.routes.cluster.is_distributed(database),
+            PoolMode::Session => true,
+            PoolMode::Transaction | PoolMode::Statement => false,
+        };
+        if account.is_held()
+            && (has_own_backend
+                || role.has_login_trigger
+                || account.baseline(&parameters).is_none())
         {
             permission::wait_for_resume(&worker, &account).await?;
         }
@@ -191,7 +202,9 @@ impl PendingClient {
             && cluster.state.borrow().primary != Some(cluster.own);
         let wish = first_connection::ConnectionRequest {
             endpoint: self.endpoint,
-            startup_settings: &startup.settings,
+            policy: self.policy(startup, role),
+            has_own_backend,
+            startup_settings: &settings,
             known: !may_be_outdated
                 && lookup.roles().all(|role| role.may_login && role.may_connect),
             replicates: startup.replicates(),
@@ -202,7 +215,13 @@ impl PendingClient {
         // These checks come last, so that the client normally receives the server's own error.
         permission::check_privileges(startup, role)?;
         revocation::check_current(&account, &lookup)?;
-        Ok(AdmittedClient::Client(Box::new(NewClient { account, baseline, greeting, slot })))
+        Ok(AdmittedClient::Client(Box::new(NewClient {
+            account,
+            baseline,
+            greeting,
+            settings,
+            slot,
+        })))
     }
 
     /// Checks the client's encryption, address, certificate and password.
@@ -356,11 +375,10 @@ impl PendingClient {
         worker.servers.metrics.opened(self.endpoint);
         match admitted {
             AdmittedClient::Client(client) => {
-                let NewClient { account, baseline, greeting, slot } = *client;
-                entry.dedicated.set(baseline.dedicated.is_some());
+                let NewClient { account, baseline, greeting, settings, slot } = *client;
                 let mut session =
                     Session::new(worker, self.client, account, baseline, entry, greeting);
-                session.begin_with(startup.settings.clone());
+                session.begin_with(settings);
                 LoginOutcome::Session(Box::new(session), slot)
             }
             AdmittedClient::Operator { may_change, slot, .. } => {

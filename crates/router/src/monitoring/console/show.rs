@@ -85,7 +85,7 @@ pub(crate) async fn show(overview: &Overview, worker: &Worker, what: Show) -> Re
 pub(crate) fn pool_mode(mode: PoolMode) -> &'static str {
     match mode {
         PoolMode::Transaction => "transaction",
-        PoolMode::Session => "session",
+        PoolMode::Auto | PoolMode::Session => "session",
         PoolMode::Statement => "statement",
     }
 }

@@ -9,7 +9,7 @@ use synapsedb_core::unanswered::{Fate, Response};
 use super::ClientStream;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
-use crate::servers::session_entry::{LOOK, Termination};
+use crate::servers::session_entry::{LOOK, NO_EFFECT, Termination};
 use crate::session::commit::CommitState;
 use crate::session::commit::outcome::RequestTracker;
 use crate::session::context::SessionContext;
@@ -36,36 +36,29 @@ impl ClientStream {
         why: &str,
     ) -> Option<Termination> {
         let node = lost.node;
-        let (kept, cut, cycles) = (lost.kept, lost.is_cut, lost.cycles);
-        tracing::debug!(%node, kept, cut, cycles, "lost a server connection: {why}");
-        if lost.kept {
-            if lost.is_cut {
-                return Some(Termination::quietly(EndedBy::ServerLost));
-            }
-            let last = lost.fatal.clone().unwrap_or_else(|| {
-                let message = format!(
-                    "the connection to the PostgreSQL server of node {node} was lost: {why}"
-                );
-                Failure { sqlstate: "08006", message, hint: LOOK.to_owned() }.fatal()
-            });
-            let said = lost.cycles == 0 && lost.fatal.is_none();
-            let by = if said { EndedBy::Server } else { EndedBy::ServerLost };
-            return Some(Termination { by, last, moves: false });
+        let (pin, cut, cycles) = (lost.pin, lost.is_cut, lost.cycles);
+        tracing::debug!(%node, pin, cut, cycles, "lost a server connection: {why}");
+        if pin.is_none() {
+            context.worker.servers.metrics.ended(EndedBy::ServerLost);
         }
-        context.worker.servers.metrics.ended(EndedBy::ServerLost);
         let said = lost.fatal.as_ref();
         let said = said.and_then(|message| messages::error_field(&message[HEADER_BYTES..], b'M'));
         let why = format!("the server connection to node {node} was lost: {}", said.unwrap_or(why));
-        self.transaction_lost(context, statements, lost, &why)
+        // A server that shuts down ends its sessions with 57P01 too.
+        let sqlstate =
+            if lost.fatal.is_some() || context.has_own_backend() { "57P01" } else { "08006" };
+        self.transaction_lost(context, statements, lost, (EndedBy::ServerLost, sqlstate), &why)
     }
 
     /// Responds to the requests on a lost connection with their known outcome. The session continues unless the client
     /// has received part of a message, its transaction status is unknown, or it relies on session state that was lost.
+    /// `end` is the cause and the SQLSTATE with which a pinned session ends.
     pub(crate) fn transaction_lost(
         &mut self,
         context: &SessionContext,
         statements: &mut SessionStatements,
         mut lost: LostConnection,
+        end: (EndedBy, &'static str),
         why: &str,
     ) -> Option<Termination> {
         statements.named.skip_all();
@@ -84,14 +77,22 @@ impl ClientStream {
         first.iter().for_each(|outcome| context.worker.servers.metrics.outcome(*outcome));
         let loses_state = lost.unsaved.is_lost(CommitStatus::Aborted)
             || outcomes.any(|outcome| lost.unsaved.is_lost(outcome));
-        if let Err(failure) = self.respond(&mut lost, &responses, why) {
+        // A pinned session needs only the outcome of a commit before it ends.
+        if (lost.pin.is_none() || first.is_some())
+            && let Err(failure) = self.respond(&mut lost, &responses, why)
+        {
             return Some(Termination::telling(EndedBy::ServerLost, &failure));
         }
-        loses_state.then(|| {
-            let message =
-                format!("terminating connection because its session state was lost: {why}");
-            Termination::telling(EndedBy::ServerLost, &Failure::new("08006", message, LOOK))
-        })
+        let (by, sqlstate) = match lost.pin {
+            Some(_) => end,
+            None if loses_state => (EndedBy::ServerLost, "08006"),
+            None => return None,
+        };
+        let state = lost.pin.map(|pin| format!(" ({pin})")).unwrap_or_default();
+        let message =
+            format!("terminating connection because its session state{state} was lost: {why}");
+        let hint = if first.is_some() { LOOK } else { NO_EFFECT };
+        Some(Termination::telling(by, &Failure::new(sqlstate, message, hint)))
     }
 
     /// Sends the responses, of which the last is for the messages after the last complete request.
@@ -114,7 +115,7 @@ impl ClientStream {
         // The client has received an error for its last request.
         let mut has_error = false;
         for (at, Response { fate, is_in_block }) in responses.iter().copied().enumerate() {
-            let failure = failure(fate, why);
+            let failure = failure(fate, why, lost.pin.is_none());
             let Some(is_in_block) = is_in_block else {
                 return Err(Failure { hint: LOOK.to_owned(), ..failure });
             };
@@ -161,8 +162,8 @@ pub(crate) struct LostConnection {
     is_cut: bool,
     /// The ErrorResponse with which the server ended the session.
     fatal: Option<Bytes>,
-    /// The session keeps its server connection.
-    kept: bool,
+    /// Why the session cannot continue on another connection.
+    pin: Option<&'static str>,
     unsaved: UnsavedState,
 }
 
@@ -185,19 +186,22 @@ impl LostConnection {
             cycles: server.expected.cycles(),
             is_cut: server.passing > 0,
             fatal: server.fatal.clone(),
-            kept: context.keeps_server(),
+            pin: context.entry.pin.get(),
             unsaved: settings.unsaved,
         }
     }
 }
 
 /// The error that reports the fate of a request whose response is lost.
-fn failure(fate: Fate, why: &str) -> Failure {
-    const RETRY: &str = "Retry the transaction. The session is still open.";
+fn failure(fate: Fate, why: &str, is_open: bool) -> Failure {
+    let retry = match is_open {
+        true => "Retry the transaction. The session is still open.",
+        false => "Connect again, and retry the transaction.",
+    };
     let (sqlstate, result, hint) = match fate {
-        Fate::RolledBack => ("40001", "the transaction was rolled back", RETRY),
+        Fate::RolledBack => ("40001", "the transaction was rolled back", retry),
         Fate::Interrupted(CommitStatus::Aborted) => {
-            ("40001", "the transaction did not take effect", RETRY)
+            ("40001", "the transaction did not take effect", retry)
         }
         Fate::Interrupted(CommitStatus::Committed(_)) => (
             "08007",

@@ -148,7 +148,7 @@ impl ClientStream {
             && context.route().to == Endpoint::Read
             && self.retry.repeats < REPEATS_MAX
             && !traits.has(harms)
-            && !context.keeps_server();
+            && !context.is_pinned();
         if !again {
             return false;
         }

@@ -213,11 +213,10 @@ impl Forwarder<'_, '_> {
     }
 
     /// Whether a deferred trigger would see the end of a wrapper in `current_query()`. Such a Query is not wrapped,
-    /// so an inspection replaces its scope guard. Unknown code needs the guard, because it can set the scope later.
+    /// so an inspection replaces its scope guard.
     pub(super) fn reads_query_at_commit(&self) -> bool {
         let effects = &self.settings.effects;
-        effects.current().effects.has(&[Effect::ReadsQuery])
-            && !effects.current().effects.has(&[Effect::Unknown])
+        effects.current().effects.has(&[Effect::ReadsQuery, Effect::Unknown])
             && effects.are_deferred(&[Effect::ReadsQuery])
     }
 
@@ -376,14 +375,16 @@ impl Forwarder<'_, '_> {
 
     /// Prepares a statement for the end of a wrapper, unless the Query may use or drop prepared statements.
     fn provide_marker(&mut self, prepared: PreparedMarker) -> Option<StatementId> {
-        if self.context.keeps_server()
-            || self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE))
-        {
+        if self.context.keeps_server() || self.has_run_command() {
             return None;
         }
         let statement = prepared(&self.context.worker.markers, &self.context.worker.statements);
         self.ensure_for_query(&statement);
         Some(statement.id)
+    }
+
+    fn has_run_command(&self) -> bool {
+        self.settings.traits().has(Flags::UTILITY.with(Flags::MAY_RELEASE))
     }
 
     /// Begins the hidden block of a Query.
@@ -397,8 +398,10 @@ impl Forwarder<'_, '_> {
         let report =
             self.may_hide_changes().then(|| self.provide_marker(Markers::report_statement));
         self.prelude("begin");
+        let is_plain =
+            marker.is_some() || self.context.has_own_backend() && !self.has_run_command();
         let is_pipelined = !self.statements.preamble.precedes_query()
-            && (!marks || marker.is_some() && self.pipelines_commit());
+            && (!marks || is_plain && self.pipelines_commit());
         self.commit.wrapper.prepared_marker = marker;
         self.commit.wrapper.set_report(report.is_some(), report.flatten());
         self.commit.wrapper.start(marks, outcome, is_pipelined && !copies_in);

@@ -99,6 +99,11 @@ impl CommitState {
         std::mem::take(&mut self.hides_next_tag)
     }
 
+    /// Makes every further commit of the session check its scope.
+    pub(super) fn suspect_scope(&mut self) {
+        self.has_hidden_scope = true;
+    }
+
     pub(super) fn connection_released(&mut self) {
         (self.confirmation, self.needs_replay) = Default::default();
     }

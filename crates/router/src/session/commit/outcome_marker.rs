@@ -13,7 +13,7 @@ use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
 use super::endpoint_marker::Plan;
-use super::marker_sql::{OUTCOME_MARKER, OUTCOME_MARKER_TYPES};
+use super::marker_sql::{OUTCOME_MARKER_TYPES, unprepared_outcome_marker};
 use super::outcome::{CommitKind, PendingCommit};
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
@@ -173,7 +173,7 @@ impl Forwarder<'_, '_> {
         !self.commit.requests.is_marked()
             && !self.client.pacing.is_on_reader()
             && (!self.commit.wrapper.is_ending() || self.commit.wrapper.is_only_commit)
-            && !self.context.keeps_server()
+            && !self.context.is_replication()
             && self.context.worker.markers.resolves
             && self.context.worker.markers.may_mark(&self.context.account.database)
     }
@@ -203,7 +203,8 @@ impl Forwarder<'_, '_> {
             self.server.expected.marker();
         } else {
             let values = [&start[..], &digits, rest].concat();
-            self.run_once_with(OUTCOME_MARKER.as_bytes(), OUTCOME_MARKER_TYPES, &values);
+            let sql = unprepared_outcome_marker(self.server);
+            self.run_once_with(sql.as_bytes(), OUTCOME_MARKER_TYPES, &values);
         }
         if matches!(kind, CommitKind::Commit { .. }) && follows_statements {
             // The responses to those statements then precede the commit.

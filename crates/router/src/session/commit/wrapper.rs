@@ -12,7 +12,9 @@
 use synapsedb_core::outcome::Id;
 use synapsedb_pg::wire::backend;
 
-use super::marker_sql::{CLOSE_BRACKET, ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER};
+use super::marker_sql::{
+    CLOSE_BRACKET, ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, unprepared_outcome_marker,
+};
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::session::client::input_buffer::InputBuffer;
@@ -258,7 +260,9 @@ impl Wrapper {
             End::ResolvableCommit(id) => {
                 marker = match execute {
                     Some(execute) => format!("{execute}('{id} ', true)"),
-                    None => OUTCOME_MARKER.replace("$1", &format!("'{id} '")).replace("$2", "true"),
+                    None => unprepared_outcome_marker(server)
+                        .replace("$1", &format!("'{id} '"))
+                        .replace("$2", "true"),
                 };
                 [marker.as_str(), "commit"]
             }

@@ -33,13 +33,25 @@ type Source = (Rc<Pool>, Option<Box<Connection>>);
 impl Session {
     /// Routes the current request, and checks out a connection for it.
     pub(super) async fn route_and_check_out(&mut self) -> Result<Checkout, Failure> {
-        let Self { context, client, settings, statements, routing, split, shards, .. } = self;
         // A request whose server was lost gets no response that would end the pause.
-        client.pacing.resume();
-        routing.leave_home(context, shards);
+        self.client.pacing.resume();
+        self.routing.leave_home(&self.context, &self.shards);
+        if self.context.has_own_backend() {
+            self.route_own().await?;
+        } else if let Some(checkout) = self.route_pooled().await? {
+            return Ok(checkout);
+        }
+        let checkout = self.check_out_routed().await?;
+        if self.routing.is_fresh { Box::pin(self.refresh(checkout)).await } else { Ok(checkout) }
+    }
+
+    /// Chooses the route of a pooled session's transaction. That of a shard owner comes with its connection.
+    async fn route_pooled(&mut self) -> Result<Option<Checkout>, Failure> {
+        let Self { context, client, settings, statements, routing, split, shards, .. } = self;
         let follows_parse =
             std::mem::replace(&mut statements.is_only_preparing, only_prepares(&client.inbox));
         settings.placeholders.examine(context, statements, &client.inbox, !shards.is_distributed());
+        split.follow_intent(context, settings);
         if split.is_active() {
             tokio::select! {
                 biased;
@@ -48,22 +60,25 @@ impl Session {
             }
         } else {
             // An advisory lock may have moved the previous transaction.
-            context.entry.route.set(Route::at(context.entry.client.endpoint));
-            if shards.is_distributed() && context.entry.client.endpoint == Endpoint::Write {
-                return Box::pin(self.check_out_at_owner(follows_parse)).await;
+            context.entry.route.set(Route::at(context.policy()));
+            if shards.is_distributed() && context.policy() == Endpoint::Write {
+                return Box::pin(self.check_out_at_owner(follows_parse)).await.map(Some);
             }
         }
-        self.check_out_routed().await
+        Ok(None)
     }
 
     /// Checks out a connection on the current route.
     pub(super) async fn check_out_routed(&mut self) -> Result<Checkout, Failure> {
+        if self.context.has_own_backend() {
+            return self.check_out_own().await;
+        }
         let Some(pool) = self.pool_now() else { return self.check_out(None).await };
         self.sequences.prefer_own(&pool);
         let claim = self.claim();
         match pool.take(&claim) {
             Some(server) if self.is_configured(&claim, &server) => {
-                Ok(self.begin_checkout(server, pool))
+                Ok(self.begin_pooled_checkout(server, pool))
             }
             idle => self.check_out(Some((pool, idle))).await,
         }
@@ -112,6 +127,9 @@ impl Session {
     /// # Errors
     /// No node is available, or the wait has timed out or was canceled.
     pub(super) async fn check_out(&mut self, source: Option<Source>) -> Result<Checkout, Failure> {
+        if self.context.has_own_backend() {
+            return Box::pin(self.check_out_own()).await;
+        }
         let entry = Rc::clone(&self.context.entry);
         let checkout = async {
             if let Some(source) = source
@@ -144,14 +162,14 @@ impl Session {
                 }
                 self.waited(since);
                 if self.is_configured(&self.claim(), &server) {
-                    return Ok(Some(self.begin_checkout(server, pool)));
+                    return Ok(Some(self.begin_pooled_checkout(server, pool)));
                 }
                 // Releasing the connection would cost the session its place in the queue.
                 let Ok(server) = Box::pin(self.restore(server, &pool)).await else {
                     return Ok(None);
                 };
                 if self.may_serve(endpoint, server.node()) {
-                    return Ok(Some(self.begin_checkout(server, pool)));
+                    return Ok(Some(self.begin_pooled_checkout(server, pool)));
                 }
                 pool.give_back(server);
                 Ok(None)
@@ -200,29 +218,37 @@ impl Session {
         self.context.worker.traffic.waited(self.context.entry.client.endpoint, waited);
     }
 
-    fn begin_checkout(&mut self, mut server: Box<Connection>, pool: Rc<Pool>) -> Checkout {
+    fn begin_pooled_checkout(&mut self, mut server: Box<Connection>, pool: Rc<Pool>) -> Checkout {
         self.claim().assign(&mut server);
+        if pool.is_reserve() {
+            // A pipelined transaction must not occupy the reserve.
+            self.client.pacing.pause_after_request();
+        }
+        pool.lent.set(pool.lent.get() + 1);
+        self.begin_checkout(server, Some(pool))
+    }
+
+    pub(super) fn begin_checkout(
+        &mut self,
+        server: Box<Connection>,
+        pool: Option<Rc<Pool>>,
+    ) -> Checkout {
         if !self.settings.reported.matches(&server) {
             self.settings.reported.synchronize(&server, &mut self.client.unsent);
         }
         if self.context.entry.is_leaving.get() {
             self.context.entry.tell(EndRequest::Draining);
         }
-        if pool.is_reserve() {
-            // A pipelined transaction must not occupy the reserve.
-            self.client.pacing.pause_after_request();
-        }
-        pool.lent.set(pool.lent.get() + 1);
         self.routing.stay_at(&self.context, server.node());
         self.split.note_node(server.node());
         self.settings.custom.assign();
         self.settings.placeholders.assign(&server);
-        self.statements.revalidation.awaited = None;
+        self.statements.revalidation.reset();
         self.settings.effects.expire_validation();
         self.commit.scope = ScopeState::of(&server);
         *self.context.entry.current.borrow_mut() = Some(server.cancel.clone());
         let (flow, since) = self.begin_flow(&server);
-        Checkout { server, pool: Some(pool), flow, since, generation: None }
+        Checkout { server, pool, flow, since, generation: None }
     }
 
     /// Records the start of a checkout in the statistics.
@@ -246,7 +272,7 @@ impl Session {
         let now = Instant::now();
         let took = now.saturating_duration_since(since);
         add(&self.context.account.counters.transaction_us, took.as_micros() as u64);
-        if !self.context.keeps_server() {
+        if !self.context.entry.keeps_checkout() {
             flow.note(took);
         }
         self.client.end_flow(flow);
@@ -261,17 +287,8 @@ impl Session {
     async fn check_out_slow(&mut self) -> Result<Checkout, Failure> {
         let endpoint = self.context.route().to;
         let since = Instant::now();
-        self.context.entry.activity.set(Activity::Waiting);
-        self.context.entry.asked.set(Some(since));
-        if self.context.account.is_held() {
-            wait_for_resume(&self.context.account, &self.context.entry).await?;
-        }
-        let timeout = self.context.worker.config().node_wait(endpoint);
-        self.routing.reading.excused =
-            router_settings::asks_only_own(&self.statements, &self.client.inbox);
-        self.routing.reading.finishes_prepared =
-            prepared_transaction::is_finished_by(&self.client.inbox[..]);
-        let timeout = (Requester::Session, timeout);
+        self.begin_wait(true).await?;
+        let timeout = (Requester::Session, self.context.worker.config().node_wait(endpoint));
         let routes = &self.context.worker.routes;
         let got = reach(routes, endpoint, &self.routing.reading, timeout, async |address| {
             let pool = self.context.account.pool(&self.context.worker.servers, &address);
@@ -294,18 +311,38 @@ impl Session {
             }
             got => got,
         };
-        self.routing.reading.excused &= got.is_ok();
-        if std::mem::take(&mut self.routing.reading.finishes_prepared) && got.is_ok() {
-            // A pipelined write must not pass a switchover's pause on this connection.
-            self.client.pacing.pause_after_request();
-        }
+        self.end_wait(since, got.is_ok());
         if matches!(got, Err(ConnectFailure::Connect(_, ConnectError::Settings { .. }))) {
             self.phase = Phase::Failed;
         }
         let (server, pool) =
             got.map_err(|unreached: ConnectFailure| unreached.failure(endpoint))?;
-        self.waited(since);
-        Ok(self.begin_checkout(server, pool))
+        Ok(self.begin_pooled_checkout(server, pool))
+    }
+
+    /// Starts to wait for a node. A session that `may_pause` first waits while an operator has paused its database.
+    pub(super) async fn begin_wait(&mut self, may_pause: bool) -> Result<(), Failure> {
+        self.context.entry.activity.set(Activity::Waiting);
+        self.context.entry.asked.set(Some(Instant::now()));
+        if may_pause && self.context.account.is_held() {
+            wait_for_resume(&self.context.account, &self.context.entry).await?;
+        }
+        self.routing.reading.excused =
+            router_settings::asks_only_own(&self.statements, &self.client.inbox);
+        self.routing.reading.finishes_prepared =
+            prepared_transaction::is_finished_by(&self.client.inbox[..]);
+        Ok(())
+    }
+
+    pub(super) fn end_wait(&mut self, since: Instant, has_succeeded: bool) {
+        self.routing.reading.excused &= has_succeeded;
+        if std::mem::take(&mut self.routing.reading.finishes_prepared) && has_succeeded {
+            // A pipelined write must not pass a switchover's pause on this connection.
+            self.client.pacing.pause_after_request();
+        }
+        if has_succeeded {
+            self.waited(since);
+        }
     }
 
     /// Removes another client's state from a connection, and gives it this client's settings.

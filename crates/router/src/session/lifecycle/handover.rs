@@ -12,11 +12,12 @@ use synapsedb_pg::sql::statement::OwnSetting;
 
 use super::{Greeting, Phase, Session};
 use crate::route::token;
-use crate::servers::baseline::{Baseline, Packet, Parameters};
+use crate::servers::baseline::{Baseline, Packet, Parameters, SESSION_POOLING};
 use crate::servers::placeholders;
 use crate::servers::sequence_state::Values;
 use crate::servers::session_entry::{Client, SessionEntry};
 use crate::servers::settings::Settings;
+use crate::session::backend::proof::Premises;
 use crate::session::routing::router_settings::facts;
 use crate::session::routing::startup_settings;
 use crate::session::settings::parameters::ReportedParameters;
@@ -27,7 +28,7 @@ use crate::session::{pid, statements};
 use crate::wire::handover::Ticket;
 use crate::wire::socket::Socket;
 
-/// The state of a session that has no server connection. Part of a [`Ticket`].
+/// The state of a session between two transactions. Part of a [`Ticket`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct HandoverState {
     pub(crate) client: Client,
@@ -63,6 +64,18 @@ pub(crate) struct HandoverState {
     statement_origins: Vec<StatementOrigin>,
     #[serde(default)]
     placeholders: Option<BTreeSet<String>>,
+    /// Absent for a pooled session.
+    #[serde(default)]
+    backend: Option<BackendState>,
+}
+
+/// What a session that had its own backend needs for a new one.
+#[derive(Serialize, Deserialize)]
+struct BackendState {
+    /// The BackendKeyData body that the client has.
+    key: Vec<u8>,
+    stays_on_primary: bool,
+    premises: Premises,
 }
 
 impl HandoverState {
@@ -78,7 +91,7 @@ impl HandoverState {
 }
 
 impl Session {
-    /// Whether the session, which has no server connection, must be handed over now.
+    /// Whether the session, which has no transaction, must be handed over now.
     pub(super) fn must_hand_over(&self) -> bool {
         self.context.entry.is_moving.get()
             && self.context.entry.can_move()
@@ -98,7 +111,13 @@ impl Session {
             (OwnSetting::ReportToken, self.routing.reports_token().to_string()),
         ];
         let route = self.split.hint().map(|hint| (OwnSetting::Route, hint.to_string()));
+        let backend = self.context.entry.backend_key.get().map(|key| BackendState {
+            key: key.to_vec(),
+            stays_on_primary: self.backend.stays_on_primary,
+            premises: self.settings.proof.premises.clone(),
+        });
         let packed = HandoverState {
+            backend,
             client: Client::clone(&client),
             secret: self.context.entry.secret,
             keys: self.context.account.keys().context("the role has not authenticated")?.to_bytes(),
@@ -156,7 +175,7 @@ impl Session {
             defaults: packed.defaults.map(|defaults| servers.settings.intern(defaults)),
             reported: servers.settings.intern(packed.first_reported),
             notices: Vec::new(),
-            dedicated: None,
+            dedicated: packed.backend.as_ref().map(|_| SESSION_POOLING),
         });
         if worker.sessions.borrow().contains_key(&packed.client.pid) {
             // A client of this agent already has the ID, so this client can no longer cancel its statements.
@@ -173,6 +192,12 @@ impl Session {
         session.settings.set_wanted(&session.context.worker, packed.settings);
         session.settings.reported =
             ReportedParameters::new(servers.settings.intern(packed.reported));
+        session.split.follow_intent(&session.context, &session.settings);
+        if let Some(BackendState { key, stays_on_primary, premises }) = packed.backend {
+            session.context.entry.backend_key.get_or_init(|| key.into());
+            (session.backend.stays_on_primary, session.settings.proof.premises) =
+                (stays_on_primary, premises);
+        }
         session.sequences.saved = packed.sequence_values;
         session.settings.custom.names = packed.custom;
         session.settings.placeholders.names = Rc::new(placeholders);

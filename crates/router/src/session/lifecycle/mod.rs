@@ -2,7 +2,9 @@
 //! connection, until the session terminates or is handed over.
 
 mod checkout;
+mod fresh_reads;
 pub(crate) mod handover;
+mod own_backend;
 mod owner_start;
 mod relay;
 mod release;
@@ -16,6 +18,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use super::backend::OwnBackend;
 use super::channel_use::ChannelUse;
 use super::client::{ClientStream, connection_loss};
 use super::commit::CommitState;
@@ -37,10 +40,12 @@ use super::worker::Worker;
 use crate::config::Endpoint;
 use crate::metrics::EndedBy;
 use crate::servers::account::Account;
-use crate::servers::baseline::Baseline;
+use crate::servers::baseline::{Baseline, REPLICATION};
 use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
-use crate::servers::session_entry::{Activity, EndRequest, Route, SessionEntry, Termination};
+use crate::servers::session_entry::{
+    Activity, EndRequest, NO_EFFECT, Route, SessionEntry, Termination,
+};
 use crate::servers::traffic::Flow;
 use crate::wire::request::{Extent, extent};
 use crate::wire::socket::Socket;
@@ -50,6 +55,7 @@ pub(crate) struct Session {
     phase: Phase,
     context: SessionContext,
     client: ClientStream,
+    backend: OwnBackend,
     settings: ClientSettings,
     statements: SessionStatements,
     sequences: SequenceValues,
@@ -102,7 +108,9 @@ impl Session {
         greeting: Greeting,
     ) -> Self {
         account.clients.set(account.clients.get() + 1);
+        entry.dedicated.set(baseline.dedicated.is_some());
         if let Some((server, to)) = &greeting.server {
+            entry.backend_key.get_or_init(|| server.cancel.data.clone());
             // From now on, the session is notified if its node stops being the primary.
             entry.route.set(Route { to: *to, guarded: false });
             *entry.current.borrow_mut() = Some(server.cancel.clone());
@@ -111,11 +119,12 @@ impl Session {
         Self {
             phase: Phase::Starting(greeting),
             client: ClientStream::new(io),
+            backend: OwnBackend::default(),
             settings: ClientSettings::new(&context),
             statements: SessionStatements::new(context.entry.client.pid),
             sequences: SequenceValues::default(),
             routing: Routing::new(&context),
-            split: SplitRouting::new(&context),
+            split: SplitRouting::default(),
             moves: MoveState::default(),
             shards: ShardState::default(),
             commit: CommitState::default(),
@@ -127,6 +136,7 @@ impl Session {
     /// Applies the router's own settings from the startup packet, which have been validated.
     pub(crate) fn begin_with(&mut self, settings: StartupSettings) {
         self.routing.begin_with(&self.context, &mut self.split, settings);
+        self.split.follow_intent(&self.context, &self.settings);
     }
 
     /// Serves the client until either side ends the session.
@@ -140,6 +150,7 @@ impl Session {
         );
         let Err(ended) = self.serve().await;
         tracing::debug!(pid = self.context.entry.client.pid, by = ended.by.name(), "session ended");
+        Box::pin(self.end_backend()).await;
         self.context.worker.servers.metrics.ended(ended.by);
         self.context.account.clients.set(self.context.account.clients.get().saturating_sub(1));
         self.context.worker.sessions.borrow_mut().remove(&self.context.entry.client.pid);
@@ -165,6 +176,10 @@ impl Session {
                 Some(checkout) => checkout,
                 None => {
                     std::future::poll_fn(|cx| self.poll_request(cx)).await?;
+                    if self.backend.is_lost {
+                        Box::pin(self.handle_lost_backend()).await?;
+                        continue;
+                    }
                     match self.route_and_check_out().await {
                         Ok(checkout) => checkout,
                         Err(failure) if matches!(self.phase, Phase::Failed) => {
@@ -255,15 +270,18 @@ impl Session {
         let (pid, secret) = key.split_first_chunk().unwrap_or((&pid, &[]));
         let hello = self.context.baseline.hello(u32::from_be_bytes(*pid), secret);
         self.client.greet(&hello).await?;
-        self.context.entry.pin.set(self.context.baseline.dedicated);
-        Ok(greeting.server.map(|(server, _)| {
-            self.commit.scope = ScopeState::of(&server);
-            let (flow, since) = self.begin_flow(&server);
-            Checkout { server, pool: None, flow, since, generation: None }
-        }))
+        let Some((server, _)) = greeting.server else { return Ok(None) };
+        if self.context.has_own_backend() {
+            self.adopt_backend(server);
+            return Ok(None);
+        }
+        self.context.pin(REPLICATION);
+        self.commit.scope = ScopeState::of(&server);
+        let (flow, since) = self.begin_flow(&server);
+        Ok(Some(Checkout { server, pool: None, flow, since, generation: None }))
     }
 
-    /// Waits for a request that needs a server, and responds to those that need none.
+    /// Waits for a request that needs a server or for the loss of the idle backend. Responds to other requests.
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Termination>> {
         self.context.entry.activity.set(Activity::Idle);
         // The session's server was lost before the token was known.
@@ -275,13 +293,17 @@ impl Session {
                 | EndRequest::UnconfirmedCommit
                 | EndRequest::Deaf
                 | EndRequest::Missed),
-            ) => return Poll::Ready(Err(self.termination_for(end))),
-            Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) => {
-                self.context.entry.settled()
+            ) => return Poll::Ready(Err(self.termination_for(end, NO_EFFECT))),
+            end @ (Some(EndRequest::PrimaryChanged(_) | EndRequest::Unsound) | None) => {
+                self.leave_if_required(end)?;
+                self.context.entry.settled();
             }
-            None => {}
         }
         loop {
+            self.watch_backend(cx);
+            if self.backend.is_lost {
+                return Poll::Ready(Ok(()));
+            }
             if self.must_hand_over() {
                 return Poll::Ready(Err(Termination {
                     moves: true,
@@ -294,7 +316,11 @@ impl Session {
             }
             listen::deliver_notifications(&self.context, &mut self.client);
             match std::task::ready!(self.client.poll_flush(cx)) {
-                Ok(true) if listen::has_notifications(&self.context) => continue,
+                Ok(true)
+                    if listen::has_notifications(&self.context) || self.backend.idle.is_some() =>
+                {
+                    continue;
+                }
                 Ok(_) => {}
                 Err(_) => return Poll::Ready(Err(Termination::quietly(EndedBy::ClientLost))),
             }

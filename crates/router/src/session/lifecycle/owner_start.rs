@@ -58,7 +58,10 @@ impl Session {
         let input = &self.client.inbox[..];
         if extent(input, REQUEST_BYTES_MAX) != Extent::Whole(input.len())
             || !Request::of(&self.statements, input).is_some_and(|request| request.is_begin())
-            || self.context.account.pooling.get().mode != PoolMode::Transaction
+            || !matches!(
+                self.context.account.pooling.get().mode,
+                PoolMode::Auto | PoolMode::Transaction
+            )
             || self.context.account.is_held()
             || self.context.entry.subscriber.get().is_some()
             || self.settings.effects.is_deferred()

@@ -144,7 +144,8 @@ impl Session {
                 && self.client.buffer_input(&self.context, cx).map_err(StopReason::ClientLost)?);
         }
         let must_catch_up = self.routing.must_catch_up(&self.client.inbox, server);
-        if must_catch_up && !self.is_quiet(server) {
+        let may_wait = || self.is_quiet(server) || self.routing.must_refresh && server.is_quiet();
+        if must_catch_up && !may_wait() {
             return Ok(false);
         }
         let left = self.client.pacing.take_backlog();
@@ -247,7 +248,7 @@ impl Session {
             .downstream()
             .take(server, data, &mut spliced)
             .map_err(|error| StopReason::ServerLost(error.to_string()))?;
-        let used = taken.used;
+        let (used, refusal) = (taken.used, taken.refusal);
         // The client receives nothing of a request that will run again.
         let onward = if self.client.pacing.must_rerun() { &[] } else { taken.onward };
         self.client.note_response(&self.context, onward.len());
@@ -255,7 +256,7 @@ impl Session {
             self.client.send(cx, onward).map_err(client_lost)?;
         }
         server.inbox.extend_from_slice(&data[used..]);
-        Ok(true)
+        refusal.map_or(Ok(true), |failure| Err(StopReason::Violation(failure)))
     }
 
     pub(super) fn upstream<'a, 'b>(

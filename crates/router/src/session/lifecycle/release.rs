@@ -13,8 +13,11 @@ use crate::session::client::pacing::Pacing;
 use crate::session::commit::endpoint_marker;
 use crate::session::commit::scope::ScopeState;
 use crate::session::completion::ready::Hold;
+use crate::session::context::SessionContext;
 use crate::session::settings::leftover;
 use crate::session::{effects, listen};
+
+const UNKNOWN_STATE: &str = "unknown session state on the server";
 
 impl Session {
     /// Whether the connection can be released without any query of the router.
@@ -31,6 +34,9 @@ impl Session {
         self.routing.forget_write();
         self.settings.clear_use();
         self.settings.parse_state.end_transaction();
+        if self.context.has_own_backend() {
+            return self.keep_backend(checkout.server);
+        }
         self.context.entry.settled();
         self.context.entry.current.borrow_mut().take();
         match checkout.pool {
@@ -40,13 +46,22 @@ impl Session {
     }
 
     /// Saves the settings and sequence values that the transaction has left. Other session state pins the connection.
-    pub(super) async fn save_and_release(&mut self, mut checkout: Checkout) -> Option<Checkout> {
+    pub(super) async fn save_and_release(&mut self, checkout: Checkout) -> Option<Checkout> {
+        self.save_and_release_unless(checkout, |context| context.entry.keeps_checkout()).await
+    }
+
+    /// Like [`Self::save_and_release`], but returns the connection if the session `must_keep` it afterward.
+    pub(super) async fn save_and_release_unless(
+        &mut self,
+        mut checkout: Checkout,
+        must_keep: fn(&SessionContext) -> bool,
+    ) -> Option<Checkout> {
         let server = &mut *checkout.server;
         if self.needs_position() {
             Box::pin(self.complete_write(server)).await;
         }
         checkout = self.save_state(checkout).await?;
-        if self.context.keeps_server() {
+        if must_keep(&self.context) {
             return Some(checkout);
         }
         self.sequences.read_values(&self.context, &self.settings, &mut checkout.server).await;
@@ -95,7 +110,7 @@ impl Session {
     /// Queries the entire session state, and pins the session if necessary. Returns `None` if the connection is closed.
     async fn inspect_session(&mut self, mut checkout: Checkout) -> Option<Checkout> {
         let found = self.settings.read_state(&self.context, &mut checkout.server).await;
-        let may_have_state = self.context.keeps_server()
+        let may_have_state = self.context.is_pinned()
             || self.settings.custom.has_setter()
             || self.settings.may_have_objects();
         self.settings.clear_use();
@@ -119,6 +134,15 @@ impl Session {
                 }
                 let wanted = found.wanted(&self.context.baseline.settings);
                 self.settings.set_wanted(&self.context.worker, wanted);
+                if self.context.has_own_backend() {
+                    checkout.server.applied = Rc::clone(self.settings.wanted());
+                    let listens = (!found.channels.is_empty()).then_some("LISTEN");
+                    self.context.entry.pin.set(found.pin.or(listens));
+                    if found.prepared < self.statements.named.len() {
+                        self.settings.proof.refute(&self.context, "DEALLOCATE in stored code");
+                    }
+                    return Some(checkout);
+                }
                 let pin = self.context.baseline.dedicated.or(found.pin);
                 let (mut channels, is_pooled) = (self.channels(), checkout.pool.is_some());
                 let placed =
@@ -143,7 +167,12 @@ impl Session {
                     pid = self.context.entry.client.pid,
                     "could not determine the session state: {error}"
                 );
-                self.context.entry.pin.set(Some("unknown session state on the server"));
+                self.context.entry.pin.set(Some(UNKNOWN_STATE));
+                if self.context.has_own_backend() {
+                    // The next checkout would take the commit scope from the outdated settings.
+                    self.commit.suspect_scope();
+                    self.settings.proof.refute(&self.context, UNKNOWN_STATE);
+                }
                 listen::note_unknown_channels(
                     &self.context,
                     checkout.server.node(),
@@ -151,7 +180,7 @@ impl Session {
                 );
             }
         }
-        if self.context.keeps_server() {
+        if self.context.entry.keeps_checkout() {
             self.resume_pinned(&mut checkout.server).await;
             self.commit.scope = scope_of(&checkout.server);
             if let Some(pool) = &checkout.pool {
@@ -211,7 +240,11 @@ impl Session {
         let mut inbox = self.client.retry.take();
         inbox.append(&mut self.client.inbox.take());
         self.sequences.cancel();
-        self.release(checkout);
+        match self.context.has_own_backend() {
+            // The backend has the statements and the settings that the request has created.
+            true => self.close_checkout(checkout),
+            false => self.release(checkout),
+        }
         self.client.inbox.put_back(inbox);
         self.client.pacing = Pacing::default();
         self.split.note_rerun();
@@ -219,7 +252,7 @@ impl Session {
 
     /// Whether the connection is not pinned, or must be inspected to decide whether it stays pinned.
     pub(super) fn may_release(&self) -> bool {
-        !self.context.keeps_server()
+        !self.context.entry.keeps_checkout()
             || self.completion.ready.waits_for(Hold::Token)
             || self.context.entry.pin.get() == Some(listen::BORROWED)
             || (self.context.baseline.dedicated.is_none() && self.settings.may_have_changed())
@@ -227,7 +260,9 @@ impl Session {
 
     /// Whether the transaction that ended can have left nothing on the connection.
     pub(super) fn leaves_nothing(&self) -> bool {
-        !self.context.keeps_server()
+        let may_unpin = self.context.is_pinned() && self.settings.traits().has(Flags::MAY_RELEASE);
+        !self.context.entry.keeps_checkout()
+            && !may_unpin
             && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
             && self.settings.custom.pin(false).is_none()
             && !self.settings.placeholders.is_pending()

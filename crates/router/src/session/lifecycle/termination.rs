@@ -15,7 +15,9 @@ use crate::metrics::EndedBy;
 use crate::route::{quorum_waits, terminations};
 use crate::servers::connection::Connection;
 use crate::servers::pool::Pool;
-use crate::servers::session_entry::{EndRequest, Termination, draining, killed, primary_changed};
+use crate::servers::session_entry::{
+    EndRequest, LOOK, NO_EFFECT, Termination, draining, killed, primary_changed,
+};
 use crate::servers::traffic::Flow;
 use crate::session::client::connection_loss::{self, LostConnection};
 use crate::session::commit::endpoint_marker;
@@ -79,6 +81,9 @@ impl Session {
             StopReason::GlobalCommit(commit) => {
                 Box::pin(self.commit_globally(commit, checkout)).await
             }
+            StopReason::MustCatchUp if self.routing.must_refresh => {
+                Box::pin(self.refresh_in_block(checkout)).await
+            }
             StopReason::MustCatchUp => match self.catch_up(&checkout).await {
                 Ok(()) => Ok(Some(checkout)),
                 Err(ended) => {
@@ -116,41 +121,42 @@ impl Session {
             // A failed node will not respond. Its failure may be detected after the change of primary.
             () = routes.failed(node), if matches!(end, EndRequest::PrimaryChanged(_)) => None,
         };
-        let survives = matches!(end, EndRequest::PrimaryChanged(_)) && !self.context.keeps_server();
+        let resolves =
+            matches!(end, EndRequest::PrimaryChanged(_)) && !self.context.is_replication();
         if reason.is_none() {
             checkout.server.io.discard_unsent();
             self.cancel_at(&checkout.server).await;
-            if survives {
+            if resolves {
                 reason = Box::pin(self.await_late_results(&mut checkout)).await;
             }
         }
         self.phase = Phase::Serving;
         match (reason, end) {
             (Some(StopReason::Quiet), EndRequest::PrimaryChanged(_) | EndRequest::Unsound)
-                if !self.context.keeps_server() =>
+                if !self.context.is_pinned() =>
             {
                 self.context.entry.settled();
                 self.leave_node(end, checkout).await
             }
             (Some(StopReason::Quiet), _) => {
                 self.close_checkout(checkout);
-                Err(self.termination_for(end))
+                Err(self.termination_for(end, NO_EFFECT))
             }
             (Some(other), _) => Box::pin(self.stopped(other, checkout)).await,
-            (None, EndRequest::PrimaryChanged(primary)) if survives => {
+            (None, EndRequest::PrimaryChanged(primary)) if resolves => {
                 self.context.entry.settled();
                 // A server that had ended would have closed the connection.
                 let hangs = routes.cluster.server_has_failed(node);
                 let lost = Box::pin(self.resolve_loss(checkout, hangs)).await;
                 let why = connection_loss::moved(node, primary);
-                let ended =
-                    self.client.transaction_lost(&self.context, &mut self.statements, lost, &why);
-                ended.map_or(Ok(None), Err)
+                let Self { context, client, statements, .. } = self;
+                let end = (EndedBy::PrimaryChanged, "57P01");
+                client.transaction_lost(context, statements, lost, end, &why).map_or(Ok(None), Err)
             }
             (None, _) => {
                 let cut = checkout.server.passing > 0;
                 self.close_checkout(checkout);
-                let ended = self.termination_for(end);
+                let ended = self.termination_for(end, LOOK);
                 // No error can be sent in the middle of a message.
                 Err(if cut { Termination::quietly(ended.by) } else { ended })
             }
@@ -176,10 +182,10 @@ impl Session {
             checkout = saved;
         }
         let listener = self.context.entry.subscriber.get().and_then(|it| it.listener());
-        let has_state = self.context.keeps_server()
+        let has_state = self.context.is_pinned()
             || listener.is_some_and(|it| it.node() == checkout.server.node());
         self.close_checkout(checkout);
-        if has_state { Err(self.termination_for(end)) } else { Ok(None) }
+        if has_state { Err(self.termination_for(end, NO_EFFECT)) } else { Ok(None) }
     }
 
     /// Cancels the running statement. The client does not wait for a failed node.
@@ -193,12 +199,19 @@ impl Session {
         }
     }
 
-    pub(super) fn termination_for(&self, end: EndRequest) -> Termination {
+    /// The end of the session. `advice` states what has become of its requests.
+    pub(super) fn termination_for(&self, end: EndRequest, advice: &str) -> Termination {
+        let advising = |failure: Failure| {
+            let pin = self.context.entry.pin.get().filter(|_| self.context.has_own_backend());
+            let state =
+                pin.map(|pin| format!(", and its session state ({pin}) cannot be restored"));
+            Failure::new(failure.sqlstate, failure.message + &state.unwrap_or_default(), advice)
+        };
         match end {
             EndRequest::PrimaryChanged(primary) => {
-                Termination::telling(EndedBy::PrimaryChanged, &primary_changed(primary))
+                Termination::telling(EndedBy::PrimaryChanged, &advising(primary_changed(primary)))
             }
-            EndRequest::Draining => Termination::telling(EndedBy::Draining, &draining()),
+            EndRequest::Draining => Termination::telling(EndedBy::Draining, &advising(draining())),
             EndRequest::Unsound => Termination::telling(
                 EndedBy::Killed,
                 &Failure {
@@ -287,7 +300,7 @@ impl Session {
             };
         }
         let reading = &mut self.routing.reading;
-        if let (CommitStatus::Committed(lsn), Consistency::Session) =
+        if let (CommitStatus::Committed(lsn), Consistency::Session | Consistency::Fresh) =
             (lost.marked, reading.consistency)
         {
             // The session's next read must see this commit.
@@ -296,14 +309,26 @@ impl Session {
         lost
     }
 
+    /// The end of the session with the server's error, if a user has caused the loss of this connection.
+    pub(super) async fn deliberate_end(&self, server: &Connection) -> Option<Termination> {
+        let (cluster, is_private) = (self.context.cluster(), self.context.keeps_server());
+        let is_deliberate = terminations::is_deliberate(cluster, server, is_private).await;
+        let last = server.fatal.clone().filter(|_| is_deliberate)?;
+        Some(Termination { by: EndedBy::Killed, last, moves: false })
+    }
+
     /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
     /// transaction's outcome.
     pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
         self.shards.row_locks.note_interruption();
-        if Box::pin(terminations::is_deliberate(self.context.cluster(), &checkout.server)).await {
-            let last = checkout.server.fatal.clone().unwrap_or_default();
+        if self.context.is_replication() {
+            // The client has received the server's error, if there was one.
             self.close_checkout(checkout);
-            return Err(Termination { by: EndedBy::Killed, last, moves: false });
+            return Err(Termination::quietly(EndedBy::ServerLost));
+        }
+        if let Some(ended) = Box::pin(self.deliberate_end(&checkout.server)).await {
+            self.close_checkout(checkout);
+            return Err(ended);
         }
         if !self.commit.marking.hides_write(&self.context)
             && self.client.requeue_read(&self.context, self.settings.traits())

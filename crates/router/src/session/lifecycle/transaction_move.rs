@@ -9,12 +9,13 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
-use super::{Checkout, Continuation, Session};
+use super::{Checkout, Continuation, Phase, Session};
 use crate::config::Endpoint;
+use crate::metrics::EndedBy;
 use crate::route;
 use crate::servers::connection::{Connection, QueryError};
-use crate::servers::session_entry::{Route, canceled};
-use crate::session::commit::scope::ScopeState;
+use crate::servers::session_entry::{Route, Termination, canceled};
+use crate::session::context::SessionContext;
 use crate::session::listen;
 use crate::session::moves::MoveAction;
 use crate::session::moves::history::{Obstacle, READ_ONLY};
@@ -30,11 +31,7 @@ impl Session {
         mut checkout: Checkout,
     ) -> Continuation {
         if checkout.server.status != b'T' || !self.moves.history.is_only_setup() {
-            match self
-                .moves
-                .find_obstacle(&self.context, &self.settings, &self.split, &mut checkout.server)
-                .await
-            {
+            match self.moves.find_obstacle(&self.context, &self.split, &mut checkout.server).await {
                 Ok(None) => {}
                 Ok(Some(_)) => return Ok(Some(checkout)),
                 Err(error) => return self.lose(checkout, &error).await,
@@ -42,7 +39,7 @@ impl Session {
         }
         self.routing.reading.shard = self.context.database_id().zip(shard);
         self.routing.leave_home(&self.context, &self.shards);
-        let moved = self.move_pooled(checkout, None).await;
+        let moved = self.move_to(checkout, None).await;
         self.routing.reading.shard = None;
         moved
     }
@@ -50,17 +47,11 @@ impl Session {
     /// Moves the transaction to `node` if possible, and lets the waiting request continue. A transaction that was
     /// routed to the primary becomes read-only.
     async fn move_to_node(&mut self, node: NodeId, mut checkout: Checkout) -> Continuation {
-        let must_write = checkout.pool.is_none() && self.context.route().to == Endpoint::Write;
-        if node == checkout.server.node() || must_write {
+        if node == checkout.server.node() {
             return self.resume_on(checkout, None).await;
         }
-        match self
-            .moves
-            .find_obstacle(&self.context, &self.settings, &self.split, &mut checkout.server)
-            .await
-        {
-            Ok(None) if checkout.pool.is_some() => self.move_pooled(checkout, Some(node)).await,
-            Ok(None) => self.move_dedicated(checkout, Some(node)).await,
+        match self.moves.find_obstacle(&self.context, &self.split, &mut checkout.server).await {
+            Ok(None) => self.move_to(checkout, Some(node)).await,
             Ok(Some(_)) => self.resume_on(checkout, None).await,
             Err(error) => self.lose(checkout, &error).await,
         }
@@ -111,7 +102,9 @@ impl Session {
         };
         if self.needs_no_inspection() {
             self.release(checkout);
-        } else if let Some(pinned) = self.save_and_release(checkout).await {
+        } else if let Some(pinned) =
+            self.save_and_release_unless(checkout, SessionContext::is_pinned).await
+        {
             self.moves.set_obstacle(self.context.entry.pin.get().map(Obstacle::State));
             return ControlFlow::Break(self.resume_on(pinned, setup).await);
         }
@@ -119,7 +112,7 @@ impl Session {
         ControlFlow::Continue(setup)
     }
 
-    async fn move_pooled(&mut self, checkout: Checkout, node: Option<NodeId>) -> Continuation {
+    async fn move_to(&mut self, checkout: Checkout, node: Option<NodeId>) -> Continuation {
         let mut setup = match self.suspend(checkout).await {
             ControlFlow::Continue(setup) => setup,
             ControlFlow::Break(result) => return result,
@@ -129,7 +122,8 @@ impl Session {
             self.shards.end_transaction(&self.context);
             setup = setup.map(|setup| setup + READ_ONLY);
         } else if node.is_none() && self.routing.reading.shard.is_none() {
-            self.split.route_to_primary(&self.context, &mut self.client, &mut self.routing);
+            let why = "advisory locks are taken on the primary";
+            self.split.route_to_primary(&self.context, &mut self.client, &mut self.routing, why);
             self.shards.reset_message();
         }
         let only = std::mem::replace(&mut self.routing.reading.only, node);
@@ -142,6 +136,9 @@ impl Session {
     async fn resume(&mut self, setup: Option<String>) -> Continuation {
         match self.check_out(None).await {
             Ok(checkout) => self.resume_on(checkout, setup).await,
+            Err(failure) if matches!(self.phase, Phase::Failed) => {
+                Err(Termination::telling(EndedBy::Server, &failure))
+            }
             Err(failure) => {
                 if setup.is_some() {
                     self.client.responder.abort();
@@ -152,50 +149,6 @@ impl Session {
                 Ok(None)
             }
         }
-    }
-
-    /// Replaces the session's dedicated connection.
-    async fn move_dedicated(
-        &mut self,
-        mut checkout: Checkout,
-        node: Option<NodeId>,
-    ) -> Continuation {
-        let mut server =
-            match self.routing.connect_dedicated(&self.context, checkout.server.node(), node).await
-            {
-                Ok(server) => server,
-                Err(failure) => {
-                    self.moves.set_obstacle(Some(Obstacle::Unreachable(failure)));
-                    return self.resume_on(checkout, None).await;
-                }
-            };
-        let transferred = async {
-            let setup = self.moves.suspend(&mut checkout.server).await?;
-            self.settings
-                .transfer(&self.context, &mut checkout.server, &mut server)
-                .await
-                .map(|()| setup)
-        };
-        let setup = match transferred.await {
-            Ok(setup) => setup,
-            Err(error) => return self.lose(checkout, &error).await,
-        };
-        self.record_checkout(None, &checkout.flow, checkout.since);
-        // The client continues to cancel with the key that it received at login.
-        let _ = self.context.entry.former_key.set(checkout.server.cancel.data.clone());
-        checkout.server.io.part(&[b'X', 0, 0, 0, 4], self.context.worker.farewell()).await;
-        if node.is_none() {
-            self.split.route_to_primary(&self.context, &mut self.client, &mut self.routing);
-        }
-        self.routing.stay_at(&self.context, server.node());
-        self.commit.scope = ScopeState::of(&server);
-        *self.context.entry.current.borrow_mut() = Some(server.cancel.clone());
-        self.context
-            .worker
-            .routes
-            .interrupt_if_misrouted(&self.context.entry, &self.context.cluster().state.borrow());
-        let (flow, since) = self.begin_flow(&server);
-        self.resume_on(Checkout { server, pool: None, flow, since, generation: None }, setup).await
     }
 
     /// Starts the suspended transaction again, if there is one, and lets the waiting request continue.
@@ -225,7 +178,7 @@ impl Session {
 
     /// Fails the waiting request, which starts a transaction.
     async fn cancel_request(&mut self, checkout: Checkout) -> Continuation {
-        let kept = match self.context.keeps_server() {
+        let kept = match self.context.entry.keeps_checkout() {
             true => Some(checkout),
             false => self.save_and_release(checkout).await,
         };
@@ -273,7 +226,10 @@ impl Session {
         self.client.retry.forbid();
         match wait {
             ShardWait::Remote(Wait::Move(node)) => {
-                let moved = self.move_to_node(node, checkout).await;
+                let moved = match self.context.has_own_backend() && self.backend.stays_on_primary {
+                    true => self.resume_on(checkout, None).await,
+                    false => self.move_to_node(node, checkout).await,
+                };
                 self.shards.note_move_attempt();
                 return moved;
             }
@@ -344,9 +300,8 @@ impl Session {
             MoveAction::MoveToPrimary => {}
         }
         let server = &mut checkout.server;
-        match self.moves.find_obstacle(&self.context, &self.settings, &self.split, server).await {
-            Ok(None) if checkout.pool.is_some() => self.move_pooled(checkout, None).await,
-            Ok(None) => self.move_dedicated(checkout, None).await,
+        match self.moves.find_obstacle(&self.context, &self.split, server).await {
+            Ok(None) => self.move_to(checkout, None).await,
             Ok(obstacle) => {
                 self.moves.set_obstacle(obstacle);
                 self.resume_on(checkout, None).await

@@ -7,10 +7,8 @@ use super::MoveState;
 use crate::config::Endpoint;
 use crate::servers::connection::{Connection, QueryError};
 use crate::session::context::SessionContext;
-use crate::session::settings::ClientSettings;
 use crate::session::split::SplitRouting;
 use crate::session::split::classify::Hint;
-use crate::wire::messages::Failure;
 
 /// The total size of the statements that are kept to start a transaction again.
 const SETUP_BYTES_MAX: usize = 16 * 1024;
@@ -32,8 +30,6 @@ pub(crate) enum Obstacle {
     State(&'static str),
     /// `synapsedb.route` names another node.
     Route,
-    /// The primary does not accept a dedicated connection.
-    Unreachable(Failure),
 }
 
 /// The history of the open transaction block.
@@ -100,11 +96,10 @@ impl MoveState {
     pub(crate) async fn find_obstacle(
         &self,
         context: &SessionContext,
-        settings: &ClientSettings,
         split: &SplitRouting,
         server: &mut Connection,
     ) -> Result<Option<Obstacle>, QueryError> {
-        let is_read_endpoint = context.entry.client.endpoint == Endpoint::Read;
+        let is_read_endpoint = context.policy() == Endpoint::Read;
         if is_read_endpoint && matches!(split.hint(), Some(Hint::Node(_))) {
             return Ok(Some(Obstacle::Route));
         }
@@ -112,9 +107,7 @@ impl MoveState {
         if subscriber.is_some_and(|subscriber| subscriber.listener().is_some()) {
             return Ok(Some(Obstacle::State("LISTEN")));
         }
-        if let Some(pin) =
-            context.entry.pin.get().filter(|pin| Some(*pin) != context.baseline.dedicated)
-        {
+        if let Some(pin) = context.entry.pin.get() {
             return Ok(Some(Obstacle::State(pin)));
         }
         if server.status != b'I' {
@@ -130,11 +123,7 @@ impl MoveState {
                 return Ok(Some(Obstacle::Transaction));
             }
         }
-        if context.baseline.dedicated.is_none() {
-            return Ok(None);
-        }
-        let state = settings.read_state(context, server).await?;
-        Ok(state.pin.or((!state.channels.is_empty()).then_some("LISTEN")).map(Obstacle::State))
+        Ok(None)
     }
 
     /// Rolls back the open transaction, if any, and returns the statements that start it again.

@@ -79,7 +79,10 @@ impl Forwarder<'_, '_> {
             }
             false => is_unknown,
         };
+        // A session with its own backend moves only once, and could not do so later.
+        let must_leave = self.client.pacing.is_on_reader() && self.context.has_own_backend();
         effects.has(&[Effect::AdvisoryLock])
+            || must_leave && (prefers || effects.hides_state() || statement.is_stale)
             || prefers
                 && self.routing.reading.only.is_none()
                 && self.context.baseline.dedicated.is_none()
@@ -187,9 +190,6 @@ impl Forwarder<'_, '_> {
         let (locks, node) = (&mut *self.moves, self.server.node());
         let message = "cannot take an advisory lock because the session cannot move to the primary";
         let (sqlstate, cause, hint) = match &locks.obstacle {
-            Some(Obstacle::Unreachable(failure)) => {
-                return raise(failure.sqlstate, &failure.message, "No lock was taken.", &failure.hint);
-            }
             Some(Obstacle::Route) => (
                 "0A000",
                 format!("synapsedb.route selects node {node}"),

@@ -89,12 +89,12 @@ impl Forwarder<'_, '_> {
             "0A000",
             &format!("cannot use replication slots here, because they are on node {node}"),
             "The transaction or session cannot move to that node. The statement was not executed.",
-            "Run the statement first in its transaction, in a pooled session, or connect to that node's server.",
+            "Run the statement first in its transaction, in a session that is not pinned, or connect to that node's server.",
         ))
     }
 
     fn follows_slots(&self) -> bool {
-        self.context.entry.client.endpoint != Endpoint::Read
+        self.context.policy() != Endpoint::Read
             && self.split.hint().is_none_or(|hint| hint.place().0 == Endpoint::Write)
     }
 

@@ -29,6 +29,10 @@ pub(crate) struct Routing {
     home: Option<Rc<Cell<u64>>>,
     /// The current or next transaction may begin on the current connection.
     cleared: bool,
+    /// The current transaction is a read that must see every acknowledged commit.
+    pub(super) is_fresh: bool,
+    /// That transaction has sent a request, so the node must be checked again before the next one.
+    pub(super) must_refresh: bool,
     /// A write was acknowledged whose LSN is not known yet.
     has_written: bool,
     /// The value of `synapsedb.report_token`.
@@ -43,6 +47,7 @@ impl Routing {
         let reading = ReadState {
             consistency: context.worker.config().consistency,
             database: context.account.database.clone(),
+            has_backend: context.has_own_backend(),
             ..ReadState::default()
         };
         Self { reading, ..Self::default() }
@@ -111,14 +116,18 @@ impl Routing {
         self.home = Some(homed);
     }
 
-    /// Whether the next request starts a transaction that must wait for earlier responses and for the node to catch up.
+    /// Whether the next request must wait for earlier responses and for the node to catch up.
     pub(super) fn must_catch_up(&self, inbox: &InputBuffer, server: &Connection) -> bool {
-        !self.cleared
+        (self.must_refresh || !self.cleared && self.reading.must_settle(server.node()))
             && !inbox.is_fresh()
-            && self.reading.must_settle(server.node())
             // A request that has started continues.
             && inbox.is_between_requests()
             && !server.expected.is_copying()
+    }
+
+    /// A request has ended with this transaction status.
+    pub(super) fn responded(&mut self, status: u8) {
+        self.must_refresh = self.is_fresh && status == b'T';
     }
 
     /// A transaction has ended, and another may follow on the same connection.

@@ -43,7 +43,7 @@ pub(crate) enum SettingValue {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SettingError {
     #[error(
-        "invalid value for parameter \"synapsedb.consistency\": \"{0}\" (expected eventual, session or global)"
+        "invalid value for parameter \"synapsedb.consistency\": \"{0}\" (expected eventual, session, fresh or global)"
     )]
     Consistency(String),
     #[error(
@@ -59,7 +59,7 @@ pub(crate) enum SettingError {
     #[error("parameter \"synapsedb.last_route\" cannot be changed")]
     LastRoute,
     #[error(
-        "invalid value for parameter \"synapsedb.route\": \"{0}\" (expected read, write, primary or \"node N\", \
+        "invalid value for parameter \"synapsedb.route\": \"{0}\" (expected read, write, primary, any or \"node N\", \
          with N from 1 to {max})",
         max = NodeId::MAX
     )]
@@ -127,7 +127,7 @@ impl Routing {
                 quote::literal(&self.last_route(context, split, server)) + "::text"
             }
             OwnSetting::Route => {
-                let endpoint = || context.entry.client.endpoint.name().to_owned();
+                let endpoint = || context.policy().name().to_owned();
                 let route = split.hint().map_or_else(endpoint, |hint| hint.to_string());
                 quote::literal(&route) + "::text"
             }
@@ -148,7 +148,7 @@ impl Routing {
             _ if context.baseline.dedicated.is_some() => "the session keeps its connection",
             _ if split.hint().is_some() => "requested by synapsedb.route",
             (Endpoint::Write | Endpoint::Split, _) => "primary (write endpoint)",
-            (Endpoint::Read, Consistency::Session) => {
+            (Endpoint::Read, Consistency::Session | Consistency::Fresh) => {
                 "the session's node, which has its writes (read endpoint, session)"
             }
             (Endpoint::Read, Consistency::Global) => {
@@ -200,7 +200,8 @@ impl Routing {
             (setting, value) => match parse_value(setting, value)? {
                 SettingValue::Consistency(consistency) => {
                     self.reading.consistency = consistency;
-                    self.has_own_consistency = consistency != Consistency::Global;
+                    self.has_own_consistency =
+                        matches!(consistency, Consistency::Eventual | Consistency::Session);
                 }
                 // The token never moves backward.
                 SettingValue::Token(token) => self.reading.must_see(&token),

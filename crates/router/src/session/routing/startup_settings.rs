@@ -5,7 +5,7 @@ use synapsedb_core::ids::NodeId;
 use synapsedb_pg::sql::statement::OwnSetting;
 
 use super::router_settings::{SettingError, SettingValue, parse_value};
-use crate::config::Endpoint;
+use crate::config::{Endpoint, ReadRoute};
 use crate::servers::baseline::Parameters;
 use crate::servers::session_entry::Route;
 use crate::servers::settings::COMMIT_SCOPE;
@@ -126,23 +126,38 @@ fn parse_hint(setting: OwnSetting, value: &str) -> Result<Option<Hint>, SettingE
     Ok(Some(hint))
 }
 
-/// The route of a session with a dedicated connection: the primary or a reader, or the node that `synapsedb.route`
-/// names.
-///
-/// At the split endpoint such a session always goes to the primary, because it may write. A replication session does
-/// not write, and goes to the requested node.
+/// The value of `synapsedb.route`. If the setting occurs twice, the last value applies.
+pub(crate) fn hint(startup_settings: &StartupSettings) -> Option<Hint> {
+    startup_settings.iter().rev().find_map(|(setting, value)| parse_hint(*setting, value).ok()?)
+}
+
+/// The endpoint whose rules route a session. Writes run on the primary, unless the session has declared that they may
+/// run on other nodes.
+pub(crate) fn policy(
+    endpoint: Endpoint,
+    read_route: ReadRoute,
+    hint: Option<Hint>,
+    has_global_scope: bool,
+) -> Endpoint {
+    match (endpoint, hint) {
+        (Endpoint::Write, _) => Endpoint::Write,
+        (_, Some(Hint::Any)) | (Endpoint::Read, Some(Hint::Node(_))) => Endpoint::Read,
+        (Endpoint::Read, _) if read_route == ReadRoute::Any => Endpoint::Read,
+        (Endpoint::Read, None) if has_global_scope => Endpoint::Read,
+        (Endpoint::Read | Endpoint::Split, _) => Endpoint::Split,
+    }
+}
+
+/// Where a session's first dedicated connection goes: to the primary or a reader, or to the node that `synapsedb.route`
+/// names. Under the rules of the split endpoint, it starts on a reader if it `may_read` there.
 pub(crate) fn place(
     startup_settings: &StartupSettings,
-    endpoint: Endpoint,
-    replicates: bool,
+    policy: Endpoint,
+    may_read: bool,
 ) -> (Endpoint, Option<NodeId>) {
-    let follows = endpoint == Endpoint::Read || endpoint == Endpoint::Split && replicates;
-    // If the setting occurs twice, the last value applies.
-    let hint = startup_settings
-        .iter()
-        .rev()
-        .find_map(|(setting, value)| parse_hint(*setting, value).ok()?);
-    hint.filter(|_| follows).map_or((Route::at(endpoint).to, None), Hint::place)
+    let is_reader = policy == Endpoint::Split && may_read;
+    let usual = if is_reader { Endpoint::Read } else { Route::at(policy).to };
+    hint(startup_settings).map_or((usual, None), Hint::place)
 }
 
 #[cfg(test)]

@@ -55,6 +55,7 @@ impl Routing {
 
     /// The server was lost, so the LSN of any write that it had acknowledged is now unknown.
     pub(crate) fn connection_closed(&mut self, context: &SessionContext, server: NodeId) {
+        self.must_refresh = false;
         if std::mem::take(&mut self.has_written)
             && context.may_read_elsewhere()
             && self.reading.consistency.keeps_home()

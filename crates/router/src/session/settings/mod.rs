@@ -14,6 +14,7 @@ use std::rc::Rc;
 use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::Flags;
 
+use super::backend::proof::Proof;
 use super::context::SessionContext;
 use super::effects::SessionEffects;
 use super::worker::Worker;
@@ -36,6 +37,7 @@ pub(crate) struct ClientSettings {
     pub(super) placeholders: Placeholders,
     pub(super) effects: SessionEffects,
     pub(super) unsaved: UnsavedState,
+    pub(super) proof: Proof,
     traits: Flags,
     may_have_objects: bool,
     is_used: bool,
@@ -52,6 +54,7 @@ impl ClientSettings {
             placeholders: Placeholders::default(),
             effects: SessionEffects::new(context),
             unsaved: UnsavedState::default(),
+            proof: Proof::default(),
             traits: Flags::default(),
             may_have_objects: false,
             is_used: false,
@@ -128,21 +131,8 @@ impl ClientSettings {
         let (names, interner) = (self.custom_names(server), &context.worker.servers.settings);
         let mut state =
             session_state::look(server, &context.account.user, &names, interner).await?;
-        state.pin = state.pin.or(self.custom.pin(server.guarded));
+        state.pin = self.proof.obstacle().or(state.pin).or(self.custom.pin(server.guarded));
         Ok(state)
-    }
-
-    /// Gives a new connection the settings of the old one.
-    pub(super) async fn transfer(
-        &mut self,
-        context: &SessionContext,
-        old: &mut Connection,
-        new: &mut Connection,
-    ) -> Result<(), QueryError> {
-        let wanted = self.read_state(context, old).await?.wanted(&context.baseline.settings);
-        let interner = &context.worker.servers.settings;
-        self.wanted = interner.intern(wanted);
-        session_state::restore(new, self.wanted(), false, interner).await
     }
 
     /// Whether the session's transactions are read-only by default.
@@ -159,7 +149,8 @@ impl ClientSettings {
         context: &SessionContext,
         server: &mut Connection,
     ) -> bool {
-        if context.keeps_server()
+        if context.entry.keeps_checkout()
+            || context.is_pinned() && self.traits().has(Flags::MAY_RELEASE)
             || self.traits().has(Flags::MAY_HOLD)
             || self.custom.pin(false).is_some()
         {

@@ -52,6 +52,11 @@ impl Placeholders {
         !self.pending.is_empty()
     }
 
+    /// Whether further parameters may exist whose names were not recorded.
+    pub(crate) fn is_full(&self) -> bool {
+        self.names.len() >= NAMES_MAX
+    }
+
     /// Determines the tolerance of the request that starts a transaction.
     pub(crate) fn examine(
         &mut self,
@@ -131,7 +136,7 @@ impl Placeholders {
     /// Records a parameter that the session may have created.
     pub(super) fn note(&mut self, context: &SessionContext, server: &mut Connection, name: &str) {
         let is_known = self.has(name) || self.listed.contains(name);
-        if is_known || !server.starts_without(name) || context.baseline.dedicated.is_some() {
+        if is_known || !server.starts_without(name) || context.is_replication() {
             return;
         }
         if self.names.len() + self.pending.len() >= NAMES_MAX {

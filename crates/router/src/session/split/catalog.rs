@@ -16,7 +16,7 @@ use crate::config::Endpoint;
 use crate::route::effect_catalogs::{Snapshot, Staleness};
 use crate::route::token::ReadState;
 use crate::servers::account::Account;
-use crate::servers::connection::QueryError;
+use crate::servers::connection::{Connection, QueryError};
 use crate::servers::isolation::Claim;
 use crate::servers::pool::CheckoutError;
 use crate::session::worker::Worker;
@@ -153,7 +153,27 @@ impl Catalog {
             );
             fallback
         });
-        if before.staleness(&worker.schema) == Staleness::Routines {
+        self.store(&worker, source);
+        drop(turn);
+    }
+
+    /// Like [`Self::load`] on an idle connection. After an error, the snapshot remains outdated.
+    pub(crate) async fn load_on(&self, worker: &Worker, database: &str, server: &mut Connection) {
+        // An aging snapshot serves the other sessions meanwhile.
+        let _turn = match (self.fresh(worker), self.turn.try_lock()) {
+            (_, Ok(turn)) => Some(turn),
+            (Freshness::No, Err(_)) => None,
+            (Freshness::Yes(_) | Freshness::Aging(_), Err(_)) => return,
+        };
+        let catalog = worker.routes.cluster.effects.of(database).on(server.node());
+        if catalog.validate(&worker.schema, server, &Default::default()).await.is_ok() {
+            self.store(worker, Snapshot::clone(&catalog.snapshot()));
+        }
+    }
+
+    fn store(&self, worker: &Worker, source: Snapshot) {
+        if self.known().is_none_or(|it| it.source.staleness(&worker.schema) == Staleness::Routines)
+        {
             self.wrote.borrow_mut().clear();
         }
         let known = CatalogSnapshot {
@@ -165,7 +185,6 @@ impl Catalog {
             )),
         };
         *self.known.borrow_mut() = Some(Rc::new(known));
-        drop(turn);
     }
 
     /// Queries a server while the cached snapshot remains in use.

@@ -20,6 +20,8 @@ pub(crate) enum Hint {
     Write,
     /// To this node, to be read there.
     Node(NodeId),
+    /// To any node, which also runs the writes.
+    Any,
 }
 
 impl Hint {
@@ -33,6 +35,9 @@ impl Hint {
         if is("read") {
             return Ok(Self::Read);
         }
+        if is("any") {
+            return Ok(Self::Any);
+        }
         if is("write") || is("primary") {
             return Ok(Self::Write);
         }
@@ -45,7 +50,7 @@ impl Hint {
     /// The destination: the primary or a reader, restricted to one node if the hint names it.
     pub(crate) fn place(self) -> (Endpoint, Option<NodeId>) {
         match self {
-            Self::Read => (Endpoint::Read, None),
+            Self::Read | Self::Any => (Endpoint::Read, None),
             Self::Write => (Endpoint::Write, None),
             Self::Node(node) => (Endpoint::Read, Some(node)),
         }
@@ -57,7 +62,7 @@ impl Hint {
     /// The endpoint does not support the hint; the error states why, and the remedy.
     pub(crate) fn check_at(self, endpoint: Endpoint) -> Result<(), SettingError> {
         match (endpoint, self) {
-            (Endpoint::Write, Self::Read | Self::Node(_)) => {
+            (Endpoint::Write, Self::Read | Self::Node(_) | Self::Any) => {
                 Err(SettingError::RouteOnWriteEndpoint(self))
             }
             (Endpoint::Read | Endpoint::Split, _) | (Endpoint::Write, Self::Write) => Ok(()),
@@ -70,6 +75,7 @@ impl fmt::Display for Hint {
         match self {
             Self::Read => f.write_str("read"),
             Self::Write => f.write_str("write"),
+            Self::Any => f.write_str("any"),
             Self::Node(node) => write!(f, "node {node}"),
         }
     }
@@ -85,6 +91,10 @@ pub(crate) struct Classification {
     stays: Option<&'static str>,
     /// The statement concerns the router's own settings.
     is_own: bool,
+    /// The statement is a SET that a session can repeat on another node.
+    is_portable_setting: bool,
+    /// The statement reads something that differs between nodes, such as a system catalog.
+    is_node_specific: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -122,14 +132,24 @@ impl Classification {
             None
         };
         let verdict = if is_own { Verdict::Read } else { verdict(text, names) };
-        Self { verdict, hint, stays, is_own }
+        let is_portable_setting = stays.is_some() && reads::is_portable_setting(text);
+        let is_node_specific = verdict == Verdict::Read
+            && str::from_utf8(text).is_ok_and(|text| names.node_specific_in(text).is_some());
+        Self { verdict, hint, stays, is_own, is_portable_setting, is_node_specific }
     }
 
     /// The classification of a query that was misclassified as a read.
     pub(crate) fn wrote(text: &[u8]) -> Self {
         let hint = reads::route_hint(text).map(Hint::parse);
         let verdict = Verdict::Write(MISCLASSIFIED.to_owned());
-        Self { verdict, hint, stays: None, is_own: false }
+        Self {
+            verdict,
+            hint,
+            stays: None,
+            is_own: false,
+            is_portable_setting: false,
+            is_node_specific: false,
+        }
     }
 }
 
@@ -201,6 +221,8 @@ pub(crate) struct Decision {
     pub(crate) writes: bool,
     /// The client has not declared the request read-only. If the request attempts a write, it is rerun on the primary.
     pub(crate) is_guess: bool,
+    /// The request must see every acknowledged commit.
+    pub(crate) is_fresh: bool,
     /// The node that the request's hint names.
     pub(crate) only: Option<NodeId>,
     /// The reason for the route; `None` for a request that concerns the router's own settings.
@@ -209,7 +231,7 @@ pub(crate) struct Decision {
 
 impl Decision {
     pub(crate) fn write(why: RouteReason) -> Self {
-        Self { writes: true, is_guess: false, only: None, why: Some(why) }
+        Self { writes: true, is_guess: false, is_fresh: false, only: None, why: Some(why) }
     }
 }
 
@@ -220,6 +242,10 @@ pub(crate) struct SessionSettings {
     pub(crate) hint: Option<Hint>,
     /// `default_transaction_read_only`
     pub(crate) reads_only: bool,
+    /// The consistency level is `fresh`.
+    pub(crate) is_fresh: bool,
+    /// The session has its own backend, and moves to the primary for everything but single requests that read.
+    pub(crate) has_own_backend: bool,
 }
 
 /// Routes a request by all its statements: one write makes the whole request a write.
@@ -230,7 +256,8 @@ pub(crate) fn decide<'a>(
     texts: impl IntoIterator<Item = &'a Rc<Classification>>,
     session: SessionSettings,
 ) -> Result<Decision, SettingError> {
-    let mut decision = Decision { writes: false, is_guess: true, only: None, why: None };
+    let mut decision =
+        Decision { writes: false, is_guess: true, is_fresh: false, only: None, why: None };
     let mut write = None;
     for classification in texts {
         let hint = match &classification.hint {
@@ -244,13 +271,15 @@ pub(crate) fn decide<'a>(
         let written = written(classification, hint, session);
         write = write.or(written);
         decision.is_guess &= hint.is_none() && !matches!(classification.verdict, Verdict::Begin(_));
+        decision.is_fresh |=
+            session.is_fresh && hint.is_none() && !classification.is_portable_setting;
         if let Some(Hint::Node(node)) = hint {
             decision.only = decision.only.or(Some(node));
         }
         decision.why = decision.why.take().or_else(|| {
             Some(match (hint, &classification.verdict) {
                 (Some(Hint::Node(_)), _) => RouteReason::Fixed("node requested by synapsedb.route"),
-                (Some(Hint::Read | Hint::Write), _) => {
+                (Some(Hint::Read | Hint::Write | Hint::Any), _) => {
                     RouteReason::Fixed("requested by synapsedb.route")
                 }
                 (None, Verdict::Begin(_)) => RouteReason::Fixed("the transaction is read only"),
@@ -269,6 +298,9 @@ fn written(
     hint: Option<Hint>,
     session: SessionSettings,
 ) -> Option<RouteReason> {
+    if session.has_own_backend && classification.is_portable_setting && hint.is_none() {
+        return None;
+    }
     if let Some(why) = classification.stays {
         return Some(match &classification.verdict {
             Verdict::Write(_) if hint.is_none() => {
@@ -278,7 +310,19 @@ fn written(
         });
     }
     match (hint, &classification.verdict) {
-        (Some(Hint::Write), _) => Some(RouteReason::Fixed("requested by synapsedb.route")),
+        (Some(Hint::Write | Hint::Any), _) => {
+            Some(RouteReason::Fixed("requested by synapsedb.route"))
+        }
+        (None, Verdict::Read)
+            if classification.is_node_specific && (session.is_fresh || session.has_own_backend) =>
+        {
+            Some(RouteReason::Fixed(
+                "the statement reads a system catalog, a system column or a sequence",
+            ))
+        }
+        (_, Verdict::Begin(_)) if session.has_own_backend => {
+            Some(RouteReason::Fixed("the statement begins a transaction block"))
+        }
         (Some(Hint::Read | Hint::Node(_)), _) | (None, Verdict::Read) => None,
         (None, Verdict::Begin(Access::ReadOnly)) => None,
         (None, Verdict::Begin(Access::Default)) if session.reads_only => None,
@@ -411,7 +455,7 @@ mod tests {
             assert_eq!(at(&[rest], session).unwrap(), expected, "{text}");
         }
         let hint = Some(Hint::Write);
-        let session = SessionSettings { hint, reads_only: false };
+        let session = SessionSettings { hint, ..SessionSettings::default() };
         assert!(!at(&["/* synapsedb.route=read */ SELECT 1"], session).unwrap().0);
         assert!(at(&["SELECT 1", "/* synapsedb.route=read */ SELECT 1"], session).unwrap().0);
         let wrong = at(&["/* synapsedb.route=fast */ SELECT 1"], session).unwrap_err().to_string();

@@ -7,6 +7,7 @@
 pub(super) mod catalog;
 pub(super) mod classify;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use synapsedb_core::ids::NodeId;
@@ -14,19 +15,21 @@ use synapsedb_pg::sql::reads::touches_read_only;
 use synapsedb_pg::sql::traits::{Flags, contains};
 use tokio::sync::oneshot;
 
+use super::backend::type_oids;
 use super::client::ClientStream;
 use super::client::pacing::Pacing;
 use super::commit::CommitState;
 use super::context::SessionContext;
 use super::effects::Examination;
-use super::routing::Routing;
 use super::routing::router_settings::{SettingError, raise};
+use super::routing::{Routing, startup_settings};
 use super::settings::ClientSettings;
 use super::statements::{self, SessionStatements};
 use super::worker::Worker;
-use crate::config::Endpoint;
+use crate::config::{Consistency, Endpoint};
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::Route;
+use crate::servers::settings::{COMMIT_SCOPE, is_local_scope};
 use crate::wire::messages::{self, Failure, second_text, split_text};
 use crate::wire::request::{Extent, extent, messages_of};
 use catalog::{Catalog, CatalogLoader, CatalogSnapshot, Freshness};
@@ -36,14 +39,17 @@ use classify::{Classification, Decision, Hint, RouteReason, SessionSettings, dec
 const READ_ONLY: &str = "25006";
 
 /// The routing state of a session that uses the split endpoint or `synapsedb.route`.
+#[derive(Default)]
 pub(crate) struct SplitRouting(Option<Box<SplitState>>);
 
 #[derive(Default)]
 struct SplitState {
-    /// The catalog of its database, if it uses the split endpoint.
+    /// The catalog of its database, if its requests are classified.
     catalog: Option<Rc<Catalog>>,
     /// `synapsedb.route`, as it was set.
     hint: Option<Hint>,
+    /// The policy and the hint by which the latest transaction was routed.
+    intent: Option<(Endpoint, Option<Hint>)>,
     /// The length of the current request, in bytes.
     length: usize,
     /// The current request was classified as a read and attempted a write.
@@ -55,11 +61,55 @@ struct SplitState {
 }
 
 impl SplitRouting {
-    pub(super) fn new(context: &SessionContext) -> Self {
-        Self((context.entry.client.endpoint == Endpoint::Split).then(|| {
-            let catalog = Some(context.worker.catalogs.of(&context.account.database));
-            Box::new(SplitState { catalog, ..SplitState::default() })
-        }))
+    /// Applies `synapsedb.route` and the commit scope to the transactions that follow. Returns whether the rules have
+    /// changed.
+    pub(super) fn follow_intent(
+        &mut self,
+        context: &SessionContext,
+        settings: &ClientSettings,
+    ) -> bool {
+        let endpoint = context.entry.client.endpoint;
+        if endpoint == Endpoint::Write || context.is_replication() {
+            return false;
+        }
+        let is_global = settings.wanted().get(COMMIT_SCOPE).is_some_and(|it| !is_local_scope(it));
+        let (read_route, hint) = (context.worker.config().read_route, self.hint());
+        let policy = startup_settings::policy(endpoint, read_route, hint, is_global);
+        if self.0.as_ref().map_or(policy == Endpoint::Read, |it| it.intent == Some((policy, hint)))
+        {
+            return false;
+        }
+        context.entry.policy.set(policy);
+        // A session with its own backend follows a hint with all its requests.
+        let classifies =
+            policy == Endpoint::Split && !(context.has_own_backend() && hint.is_some());
+        let split = self.0.get_or_insert_default();
+        split.intent = Some((policy, hint));
+        split.catalog = classifies.then(|| context.worker.catalogs.of(&context.account.database));
+        split.why.take_if(|_| !classifies);
+        true
+    }
+
+    /// Stops classifying requests, because all of them run on the primary.
+    pub(super) fn stay_on_primary(&mut self) {
+        if let Some(split) = &mut self.0 {
+            (split.catalog, split.why, split.misjudged) = (None, None, false);
+        }
+    }
+
+    /// Brings the catalog for the classification up to date on the session's idle backend, which saves a connection.
+    /// Returns false if the backend is lost.
+    pub(super) async fn validate_on(
+        &self,
+        context: &SessionContext,
+        server: &mut Connection,
+    ) -> bool {
+        if let Some(catalog) = self.0.as_ref().and_then(|split| split.catalog.as_ref())
+            && !matches!(catalog.fresh(&context.worker), Freshness::Yes(_))
+        {
+            Box::pin(catalog.load_on(&context.worker, &context.account.database, server)).await;
+        }
+        !server.is_cut
     }
 
     /// Whether requests may be routed differently than the endpoint's default.
@@ -126,7 +176,7 @@ impl SplitRouting {
         routing: &mut Routing,
     ) -> Result<(), Failure> {
         let Some(catalog) = self.0.as_ref().and_then(|split| split.catalog.clone()) else {
-            self.follow_hint(context, routing);
+            self.follow_hint(context, client, routing);
             return Ok(());
         };
         let loader = || CatalogLoader {
@@ -141,27 +191,42 @@ impl SplitRouting {
             }
             Freshness::No => Box::pin(load(&catalog, &context.worker, loader())).await,
         };
-        let decision = match known {
-            Some(known) => self.decide(context, client, settings, statements, &catalog, &known)?,
+        let session = SessionSettings {
+            hint: self.hint(),
+            reads_only: settings.reads_only(),
+            is_fresh: routing.reading.consistency == Consistency::Fresh,
+            has_own_backend: context.has_own_backend(),
+        };
+        let mut decision = match known {
+            Some(known) => self.decide(context, client, session, statements, &catalog, &known)?,
             None => Decision::write(RouteReason::Fixed("the function catalog is unavailable")),
         };
+        if let Some(why) = decision.is_fresh.then(|| lacks_positions(context)).flatten() {
+            decision = Decision::write(RouteReason::Fixed(why));
+        }
         self.apply(context, client, routing, decision);
         Ok(())
     }
 
-    /// On the other endpoints, only `synapsedb.route` determines the route.
-    fn follow_hint(&mut self, context: &SessionContext, routing: &mut Routing) {
-        let own = (Route::at(context.entry.client.endpoint).to, None);
-        let (to, only) = self.hint().map_or(own, Hint::place);
-        routing.reading.only = only;
-        context.entry.route.set(Route { to, guarded: false });
+    /// Without a classification, only `synapsedb.route` determines the route.
+    fn follow_hint(
+        &self,
+        context: &SessionContext,
+        client: &mut ClientStream,
+        routing: &mut Routing,
+    ) {
+        let (to, only) = self.hint().map_or((Route::at(context.policy()).to, None), Hint::place);
+        (routing.reading.only, routing.is_fresh) = (only, false);
+        let guarded = to == Endpoint::Read && context.policy() == Endpoint::Split;
+        context.entry.route.set(Route { to, guarded });
+        client.pacing = Pacing::default();
     }
 
     pub(super) fn decide(
         &mut self,
         context: &SessionContext,
         client: &ClientStream,
-        settings: &ClientSettings,
+        session: SessionSettings,
         statements: &SessionStatements,
         catalog: &Catalog,
         known: &CatalogSnapshot,
@@ -178,14 +243,17 @@ impl SplitRouting {
         };
         let mut classification = Vec::new();
         let mut other = None;
-        let mut parsed: Vec<&[u8]> = Vec::new();
+        let mut parsed = BTreeSet::new();
         for (tag, body) in messages_of(&client.inbox[..length]) {
             match tag {
                 b'Q' => classification
                     .push(catalog.classify(known, body.strip_suffix(b"\0").unwrap_or(body))),
                 b'P' => {
                     let (name, rest) = split_text(body).unwrap_or((b"", body));
-                    parsed.push(name);
+                    parsed.insert(name);
+                    if session.has_own_backend && type_oids::are_declared(rest) {
+                        other = Some(RouteReason::Fixed("a parameter has a user-defined type"));
+                    }
                     classification.push(catalog.classify(known, statements::text(rest)));
                 }
                 b'B' => {
@@ -198,7 +266,6 @@ impl SplitRouting {
                 _ => other = Some(RouteReason::Fixed("fast-path function call or COPY")),
             }
         }
-        let session = SessionSettings { hint: self.hint(), reads_only: settings.reads_only() };
         let decided = decide(&classification, session);
         let decision = decided.map_err(|error| {
             let hint = "Nothing was sent to a server.".to_owned();
@@ -217,25 +284,25 @@ impl SplitRouting {
         routing: &mut Routing,
         decision: Decision,
     ) {
-        let Decision { writes, is_guess, only, why } = decision;
+        let Decision { writes, is_guess, is_fresh, only, why } = decision;
         let to = if writes { Endpoint::Write } else { Endpoint::Read };
         context.entry.route.set(Route { to, guarded: !writes });
-        routing.reading.only = only;
+        (routing.reading.only, routing.is_fresh) = (only, is_fresh);
         client.pacing = if writes { Pacing::default() } else { Pacing::on_reader(is_guess) };
         if let (Some(split), Some(why)) = (&mut self.0, why) {
             (split.writes, split.why, split.node) = (writes, Some(why), None);
         }
     }
 
-    /// Routes the current request to the primary because of an advisory lock.
+    /// Routes the current request to the primary for this reason.
     pub(super) fn route_to_primary(
         &mut self,
         context: &SessionContext,
         client: &mut ClientStream,
         routing: &mut Routing,
+        why: &'static str,
     ) {
-        let reason = RouteReason::Fixed("advisory locks are taken on the primary");
-        self.apply(context, client, routing, Decision::write(reason));
+        self.apply(context, client, routing, Decision::write(RouteReason::Fixed(why)));
     }
 
     /// Records the node of the current request.
@@ -282,8 +349,7 @@ impl SplitRouting {
             return false;
         }
         context.worker.servers.metrics.misjudged();
-        let possible =
-            client.retry.is_possible() && server.status == b'I' && !context.keeps_server();
+        let possible = client.retry.is_possible() && server.status == b'I' && !context.is_pinned();
         self.remember_write(client, statements, commit.requests.completed());
         client.pacing.set_must_rerun(possible);
         possible
@@ -323,6 +389,18 @@ impl SplitRouting {
             catalog.wrote(text);
         }
         statements.named.invalidate_used_classifications();
+    }
+}
+
+/// Why the primary's positions cannot show that a replica has all commits of the session's database.
+fn lacks_positions(context: &SessionContext) -> Option<&'static str> {
+    let (cluster, database) = (context.cluster(), &context.account.database);
+    if context.database_id().is_none() {
+        Some("the database is not replicated")
+    } else if cluster.is_suspended(database) {
+        Some("the replication of the database is suspended")
+    } else {
+        cluster.is_distributed(database).then_some("the database has distributed tables")
     }
 }
 

@@ -8,7 +8,7 @@ mod preamble;
 mod prepare;
 pub(super) mod revalidation;
 pub(crate) mod shared;
-mod signature;
+pub(super) mod signature;
 mod statement_names;
 mod unnamed;
 

@@ -16,6 +16,8 @@ pub(crate) struct ClientStatements {
     /// The changes since the last ReadyForQuery, in order; the first `done` of them have completed.
     changes: VecDeque<Change>,
     done: usize,
+    /// For the names in `changes`, the request with the latest change.
+    changed_in: HashMap<Name, u64>,
     /// The names of the DEALLOCATE statements that have not completed, in order.
     deallocating: VecDeque<Name>,
     /// The duplicate names that the client has tried to prepare. The next name error refers to the first.
@@ -51,6 +53,7 @@ impl ClientStatements {
             Some(statement) => self.known.insert(name.into(), statement),
             None => self.known.remove(name),
         };
+        self.changed_in.insert(name.into(), request);
         self.changes.push_back(Change { name: name.into(), before, request });
     }
 
@@ -63,8 +66,9 @@ impl ClientStatements {
 
     /// Whether it is still unknown if an earlier request has redefined the name.
     pub(super) fn is_open(&self, name: &[u8], request: u64) -> bool {
-        let mut open = self.changes.range(self.done..);
-        open.any(|change| change.request != request && *change.name == *name)
+        let oldest = self.changes.get(self.done).map(|change| change.request);
+        let latest = self.changed_in.get(name).filter(|latest| **latest != request);
+        oldest.zip(latest).is_some_and(|(oldest, latest)| oldest <= *latest)
     }
 
     /// The next change has completed.
@@ -83,7 +87,7 @@ impl ClientStatements {
     }
 
     /// A DEALLOCATE was sent. Nothing else is sent until its response arrives.
-    pub(super) fn deallocate(&mut self, name: &[u8]) {
+    pub(crate) fn deallocate(&mut self, name: &[u8]) {
         self.deallocating.push_back(name.into());
     }
 
@@ -102,7 +106,14 @@ impl ClientStatements {
     /// A ReadyForQuery has arrived, which makes the completed changes final.
     pub(crate) fn settle(&mut self) {
         self.deallocating.clear();
-        self.changes.drain(..self.done);
+        for Change { name, request, .. } in self.changes.drain(..self.done) {
+            if self.changed_in.get(&name) == Some(&request) {
+                self.changed_in.remove(&name);
+            }
+        }
+        if self.changes.is_empty() && !self.changed_in.is_empty() {
+            self.changed_in = HashMap::new();
+        }
         self.done = 0;
     }
 

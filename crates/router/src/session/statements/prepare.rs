@@ -50,10 +50,15 @@ impl Forwarder<'_, '_> {
             let first = text.get(..ROLLBACK.len()).unwrap_or_default();
             let ends = statement.traits.has(Flags::END) || first.eq_ignore_ascii_case(ROLLBACK);
             let text = if ends { ROLLBACK } else { b"SELECT" };
-            self.try_out(TRIED_OUT, &[b"\0", text, b"\0\0\0"], PendingResponses::faked);
+            self.try_out(TRIED_OUT, &[b"\0", text, b"\0\0\0"], PendingResponses::names_statement);
         }
         let request = self.server.expected.request();
         self.statements.named.change(name, Some(statement), request);
+    }
+
+    /// Like [`try_out`](Self::try_out) under a name of the router. `rest` is the body of the Parse after the name.
+    pub(crate) fn try_out_quietly(&mut self, rest: &[u8], answered: fn(&mut PendingResponses)) {
+        self.try_out(TRIED_OUT, &[rest], answered);
     }
 
     /// Prepares a statement only to obtain the response.
@@ -76,7 +81,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Like [`ensure`](Self::ensure) for a statement of the client.
-    pub(crate) fn ensure_named(&mut self, statement: &Statement) {
+    pub(crate) fn ensure_named(&mut self, statement: &Rc<Statement>) {
         if self.prepare(statement) {
             self.request_signature(statement);
         }

@@ -3,7 +3,8 @@
 //! Drivers cache the types of a statement, and would misread other ones. The client's message therefore waits until
 //! the server has described the new statement.
 
-use std::rc::Rc;
+use std::collections::HashMap;
+use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use synapsedb_pg::sql::traits::Flags;
@@ -12,6 +13,7 @@ use super::SessionStatements;
 use super::shared::Statement;
 use super::signature::Signature;
 use crate::servers::connection::Connection;
+use crate::servers::pending_responses::StatementId;
 use crate::session::context::SessionContext;
 use crate::session::upstream::{Forwarder, NOBODY, Step};
 use crate::wire::messages::{error_field, put_message, second_text, split_text};
@@ -28,8 +30,20 @@ pub(crate) struct Revalidation {
     /// The body of the last ParameterDescription.
     parameters: Vec<u8>,
     latest: Rc<Signature>,
+    /// The statements whose description has been requested since the last checkout began.
+    requested: HashMap<StatementId, Weak<Statement>>,
     /// The statement that the client's waiting message named before it was resolved in the current parse context.
     pub(crate) awaited: Option<Rc<Statement>>,
+}
+
+impl Revalidation {
+    /// No request is in progress.
+    pub(crate) fn reset(&mut self) {
+        self.awaited = None;
+        if !self.requested.is_empty() {
+            self.requested = HashMap::new();
+        }
+    }
 }
 
 impl SessionStatements {
@@ -49,7 +63,7 @@ impl SessionStatements {
                 server.expected.described();
                 let data = data_identity(context, server);
                 state.latest = Rc::new(Signature::new(&state.parameters, body, data.as_deref()));
-                if let Some(statement) = self.named.values().find(|it| it.id == id) {
+                if let Some(statement) = state.requested.remove(&id).and_then(|it| it.upgrade()) {
                     statement.note_signature(&context.account, &state.latest);
                 }
             }
@@ -61,7 +75,7 @@ impl SessionStatements {
 
 impl Forwarder<'_, '_> {
     /// Has the server describe a statement immediately after its Parse, unless its signature is known.
-    pub(super) fn request_signature(&mut self, statement: &Statement) {
+    pub(super) fn request_signature(&mut self, statement: &Rc<Statement>) {
         // A temporary table can give the statement other types than it has for the clients that share it.
         if (statement.meaning.is_none() || !self.server.usage.has_temporary_objects)
             && statement.own.is_none()
@@ -76,6 +90,7 @@ impl Forwarder<'_, '_> {
     pub(crate) fn revalidate(&mut self, tag: u8, length: usize) -> Option<Step> {
         let body = self.received(self.at, length);
         let name = match tag {
+            _ if self.context.has_own_backend() => return None,
             b'B' => second_text(body)?,
             b'D' => split_text(body.strip_prefix(b"S")?)?.0,
             _ => return None,
@@ -129,7 +144,7 @@ impl Forwarder<'_, '_> {
         self.statements.named.note_used(statement);
     }
 
-    fn await_description(&mut self, statement: &Statement, original: Rc<Statement>) -> Step {
+    fn await_description(&mut self, statement: &Rc<Statement>, original: Rc<Statement>) -> Step {
         self.describe(statement);
         put_message(self.splice.output(), b'H', &[]);
         self.server.expected.hold_client();
@@ -138,8 +153,14 @@ impl Forwarder<'_, '_> {
         Step::More
     }
 
-    fn describe(&mut self, statement: &Statement) {
-        put_message(self.splice.output(), b'D', &[b"S", &statement.name, b"\0"]);
+    fn describe(&mut self, statement: &Rc<Statement>) {
+        self.describe_as(&statement.name, statement);
+    }
+
+    /// Inserts a Describe of a statement that has this name on the server.
+    pub(crate) fn describe_as(&mut self, name: &[u8], statement: &Rc<Statement>) {
+        put_message(self.splice.output_at(self.at), b'D', &[b"S", name, b"\0"]);
+        self.statements.revalidation.requested.insert(statement.id, Rc::downgrade(statement));
         self.server.expected.description(statement.id);
     }
 
@@ -156,7 +177,7 @@ impl Forwarder<'_, '_> {
 }
 
 /// Identifies the OIDs that a server uses. They survive a restart, but not a reseed.
-fn data_identity(context: &SessionContext, server: &Connection) -> Option<String> {
+pub(crate) fn data_identity(context: &SessionContext, server: &Connection) -> Option<String> {
     let state = context.cluster().state.borrow();
     let member = state.members.get(&server.node())?;
     Some(format!("{} {}", member.uuid, member.incarnation.0))

@@ -80,7 +80,7 @@ pub(crate) struct Statements {
 const SWEEP_MIN: usize = 256;
 
 impl Statement {
-    pub(super) fn signature(&self, account: &Rc<Account>) -> Option<Rc<Signature>> {
+    pub(crate) fn signature(&self, account: &Rc<Account>) -> Option<Rc<Signature>> {
         let signatures = self.signatures.borrow();
         let found = signatures.iter().find(|(it, _)| it.as_ptr() == Rc::as_ptr(account));
         found.map(|(_, signature)| Rc::clone(signature))

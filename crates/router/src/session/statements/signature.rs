@@ -24,7 +24,7 @@ pub(crate) struct Signature {
 
 impl Signature {
     /// From the bodies of a ParameterDescription and of the RowDescription or NoData that follows it.
-    pub(super) fn new(parameters: &[u8], row: &[u8], server: Option<&str>) -> Self {
+    pub(crate) fn new(parameters: &[u8], row: &[u8], server: Option<&str>) -> Self {
         let mut types = Vec::new();
         let (mut rest, mut columns) = (row.get(2..).unwrap_or_default(), Vec::new());
         while let Some((name, after)) = split_text(rest)
@@ -45,7 +45,7 @@ impl Signature {
     }
 
     /// Compares the result types. If they are equal, adopts the OIDs of further servers for later comparisons.
-    pub(super) fn has_result_type_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_result_type_of(&self, other: &Self) -> bool {
         let mut theirs = other.user_types.borrow().clone();
         let mut ours = self.user_types.borrow_mut();
         let differs =

@@ -39,6 +39,10 @@ impl Forwarder<'_, '_> {
 
     /// Returns the query string with the server's names, and prepares the statements that the server lacks.
     pub(crate) fn with_server_names(&mut self, text: &[u8], references: &[Reference]) -> Vec<u8> {
+        if self.context.has_own_backend() {
+            self.note_references(references);
+            return text.to_vec();
+        }
         let (mut renamed, mut from, mut deallocated) = (Vec::new(), 0, HashSet::new());
         for Reference { command, place, name } in references {
             let name = name.as_bytes();
@@ -104,6 +108,9 @@ impl Forwarder<'_, '_> {
 
     /// Rewrites a query of `pg_prepared_statements`, so that it returns the client's statements.
     pub(crate) fn with_own_view(&self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        if self.context.has_own_backend() {
+            return None;
+        }
         let places = prepared_names::view_references(text);
         if places.is_empty() || self.settings.reads_differently(traits) {
             return None;

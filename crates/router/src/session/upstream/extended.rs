@@ -34,7 +34,9 @@ impl Forwarder<'_, '_> {
         let mut rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
         let references = self.references(current, traits);
-        if !references.is_empty() {
+        if self.context.has_own_backend() {
+            self.note_references(&references);
+        } else if !references.is_empty() {
             rewritten = Some(self.with_server_names(current, &references));
         }
         Some([&rewritten?, &parse[text.len()..]].concat())
@@ -53,6 +55,9 @@ impl Forwarder<'_, '_> {
         };
         let text = split_text(rest).map_or(rest, |(text, _)| text);
         add(&self.context.account.counters.parses, 1);
+        if self.context.has_own_backend() {
+            self.admit_declared_types(rest)?;
+        }
         if name.is_empty() {
             let worker = &self.context.worker;
             let seen = self.statements.unnamed.parse(rest, || worker.traits(text));
@@ -66,6 +71,8 @@ impl Forwarder<'_, '_> {
         }
         if self.must_wait_for(name) {
             return Ok(self.wait());
+        } else if self.context.has_own_backend() {
+            return Ok(self.pass_parse(name, rest, length));
         }
         let statement = self.settings.parse_state.statement(
             &self.context.worker.statements,
@@ -102,7 +109,9 @@ impl Forwarder<'_, '_> {
         self.search_unexamined(length);
         self.statements.unnamed.clear();
         self.server.unnamed = None;
-        self.context.pin("a prepared statement longer than router.query_bytes_max");
+        if !self.context.has_own_backend() {
+            self.context.pin("a prepared statement longer than router.query_bytes_max");
+        }
         self.server.expected.plain();
         Ok(self.pass(length))
     }
@@ -166,9 +175,13 @@ impl Forwarder<'_, '_> {
             return Ok(Step::Next);
         }
         if let Some(parse) = self.note_prepared(&statement.body, statement.traits, length) {
-            self.revalidate_rewritten(name, statement);
+            if !self.context.has_own_backend() {
+                self.revalidate_rewritten(name, statement);
+            }
             self.bind_other(portal, &parse, length, values);
             return Ok(Step::Next);
+        } else if self.context.has_own_backend() {
+            return Ok(self.pass(length));
         }
         let statement = self.resolve(name, statement);
         self.ensure_named(&statement);
@@ -291,7 +304,13 @@ impl Forwarder<'_, '_> {
             }
             return Ok(self.pass(length));
         };
-        if closes {
+        if self.context.has_own_backend() {
+            if closes {
+                self.statements.named.change(name, None, self.server.expected.request());
+                self.server.expected.closed();
+            }
+            return Ok(self.pass(length));
+        } else if closes {
             // The server keeps the statement for other clients. If there are none, the next Parse gets a new plan.
             let held_by_name_and_here = Rc::strong_count(&statement) == 2;
             statement.stale.set(statement.stale.get() || held_by_name_and_here);
@@ -312,6 +331,9 @@ impl Forwarder<'_, '_> {
 
     /// Handles the Describe of a statement whose EXECUTE names a statement that the server knows by another name.
     fn describe_execute(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Step> {
+        if self.context.has_own_backend() {
+            return None;
+        }
         let text = statements::text(parse);
         let mut references = self.references(text, traits);
         references.retain(|reference| reference.command == Command::Execute);

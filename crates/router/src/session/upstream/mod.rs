@@ -36,6 +36,8 @@ pub(super) const NAMES_BYTES_MAX: usize = 8 * 1024;
 /// A statement that never exists. Closing it only produces a CloseComplete.
 pub(super) const NOBODY: &[u8] = b"__synapsedb_nobody";
 
+const TOO_LONG: &str = "a statement longer than router.query_bytes_max";
+
 /// The traits of a query string that is not examined.
 pub(super) const ANYTHING: Flags = Flags::MAY_SET
     .with(Flags::MAY_HOLD)
@@ -292,7 +294,10 @@ impl<'a> Forwarder<'a, '_> {
     /// A statement that is too long to be examined may do anything.
     fn too_long(&mut self) {
         self.note_effects(b"");
-        self.sequences.note_effects(&Effects::unknown());
+        match self.context.has_own_backend() {
+            true => self.settings.proof.refute(self.context, TOO_LONG),
+            false => self.sequences.note_effects(&Effects::unknown()),
+        }
         self.settings.custom.note_effects(&Effects::unknown());
         leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
         self.settings.add_traits(ANYTHING);
@@ -433,6 +438,9 @@ impl<'a> Forwarder<'a, '_> {
             custom.note_effects(&current.effects);
             self.commit.note_effects(&current.effects);
         }
+        if self.context.has_own_backend() {
+            self.note_in_proof(text);
+        }
     }
 
     /// Records the execution of a query string. Returns the string to execute instead, if any.
@@ -519,6 +527,9 @@ impl<'a> Forwarder<'a, '_> {
         if self.settings.reads_differently(seen) {
             leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
             self.settings.custom.search_unexamined(text, true);
+            if self.context.has_own_backend() {
+                self.settings.proof.refute(self.context, "standard_conforming_strings = off");
+            }
             self.settings.add_traits(ANYTHING);
             self.client.retry.forbid();
         }

@@ -16,7 +16,10 @@ impl Forwarder<'_, '_> {
         if places.is_empty() || self.settings.reads_differently(traits) {
             return None;
         }
-        let expression = PROCESS_ID.replace("$2", &self.context.entry.client.pid.to_string());
+        let entry = &self.context.entry;
+        let of_backend = entry.backend_key.get().and_then(|key| key.first_chunk());
+        let pid = of_backend.map_or(entry.client.pid, |pid| u32::from_be_bytes(*pid));
+        let expression = PROCESS_ID.replace("$2", &pid.to_string());
         let (before, after) = expression.split_once("$1")?;
         let mut rewritten = text.to_vec();
         for place in places.into_iter().rev() {

@@ -1,0 +1,248 @@
+//! Sessions with default settings: each has its own backend, and survives a change of node only if that is safe.
+
+use futures_util::future::join_all;
+use synapsedb_dev::client::{Server, Session};
+use synapsedb_dev::shared::Exclusive;
+use synapsedb_dev::{Cluster, Shared, eventually};
+
+use crate::failover::{make_primary, tolerate_silence};
+use crate::router_transparency::wire::Wire;
+use crate::{NOTICED, await_rows, binary};
+
+static CLUSTER: Shared = Shared::new();
+const NODE: &str = "select node from synapsedb.node";
+
+/// Three nodes with default routing and durability, whose primary is node 1.
+async fn cluster() -> Exclusive {
+    let binary = binary().with_default_routing().with_default_durability();
+    let configure = |cluster: &Cluster| {
+        for node in cluster.nodes() {
+            tolerate_silence(node);
+            node.configure("router.write_wait_ms", 60_000);
+            node.configure("router.read_wait_ms", 60_000);
+        }
+    };
+    let cluster = CLUSTER.exclusive(binary, configure).await;
+    make_primary(&cluster, 1).await;
+    cluster
+}
+
+async fn value(session: &Session, sql: &str) -> String {
+    session.rows(sql).await.unwrap().pop().unwrap()
+}
+
+/// Checks that the session has ended with a message that includes `reason`.
+async fn assert_ended(wire: &mut Wire, reason: &str) {
+    let lines = wire.query("select 1").await;
+    assert!(lines[0].contains("C=57P01") && lines[0].contains(reason), "{reason}: {lines:?}");
+    assert_eq!(wire.status, 0, "{lines:?}");
+}
+
+async fn after(endpoint: &Server, sql: &str) -> Wire {
+    let (mut wire, _) = Wire::login(endpoint, &[]).await;
+    wire.value(sql).await;
+    wire
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_has_one_backend_whose_process_id_it_knows() {
+    let cluster = cluster().await;
+    let mut clients = Vec::new();
+    for _ in 0..30 {
+        clients.push(Wire::login(&cluster.write_endpoint(), &[]).await.0);
+    }
+    for client in &mut clients {
+        assert_eq!(client.value("select pg_backend_pid()").await, client.pid.to_string());
+        assert_eq!(client.value("select count(*) from pg_prepared_statements").await, "0");
+    }
+    let cancel = format!("select pg_terminate_backend({}, 60000)", clients[0].pid);
+    assert_eq!(clients[1].value(&cancel).await, "t");
+    assert_ended(&mut clients[0], "").await;
+    for client in &mut clients[1..] {
+        assert_eq!(client.value("select pg_backend_pid()").await, client.pid.to_string());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_restores_proven_sessions_and_ends_all_others() {
+    let cluster = cluster().await;
+    let endpoint = cluster.write_endpoint();
+    endpoint
+        .sql(
+            "create table visit (id int primary key, mood text);
+             create type mood as enum ('calm');
+             create function hook(code text) returns void language plpgsql as $$begin execute code; end$$",
+        )
+        .await;
+    let session = endpoint.session().await;
+    session.rows("set timezone = 'Asia/Tokyo'; set app.tenant = 'north'").await.unwrap();
+    let insert = session.prepare("insert into visit values ($1) returning id").await.unwrap();
+    session.query_one(&insert, &[&1]).await.unwrap();
+    let mut pinned = Vec::new();
+    for (sql, reason) in [
+        ("create temp table scratch ()", "temporary"),
+        ("select pg_advisory_lock(110)", "advisory"),
+        ("select pg_backend_pid()", "pg_backend_pid"),
+        ("select hook('select 1')", "unknown code"),
+        ("select 'calm'::mood", "type"),
+    ] {
+        pinned.push((after(&endpoint, sql).await, reason));
+    }
+
+    make_primary(&cluster, 2).await;
+    assert_eq!(value(&session, NODE).await, "2");
+    assert_eq!(value(&session, "show timezone").await, "Asia/Tokyo");
+    assert_eq!(value(&session, "show app.tenant").await, "north");
+    assert_eq!(session.query_one(&insert, &[&2]).await.unwrap().get::<_, i32>(0), 2);
+    for (wire, reason) in &mut pinned {
+        assert_ended(wire, reason).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_not_restored_if_its_statements_or_types_would_differ() {
+    let cluster = cluster().await;
+    let endpoint = cluster.write_endpoint();
+    endpoint
+        .sql("create table shape (id int primary key); create type color as enum ('red')")
+        .await;
+    let (session, mut reader) = (endpoint.session().await, after(&endpoint, "select 1").await);
+    let all = session.prepare("select * from shape").await.unwrap();
+    endpoint.sql("alter table shape add column sides int").await;
+
+    make_primary(&cluster, 3).await;
+    let error = session.query(&all, &[]).await.unwrap_err();
+    assert!(error.as_db_error().unwrap().message().contains("result type"), "{error:?}");
+    // The client may have looked the type up on the former primary.
+    assert_eq!(reader.value(NODE).await, "3");
+    let lines = reader.query("select 'red'::color").await;
+    assert!(lines[0].starts_with("E ") && reader.status == 0, "{lines:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_update_through_the_read_endpoint_is_lost() {
+    let cluster = cluster().await;
+    let endpoint = cluster.read_endpoint();
+    endpoint
+        .sql("create table hits (id int primary key, n int); insert into hits values (1, 0)")
+        .await;
+    join_all((0..6).map(async |_| {
+        let session = endpoint.session().await;
+        for _ in 0..20 {
+            session.rows("update hits set n = n + 1").await.unwrap();
+        }
+    }))
+    .await;
+    cluster.all_show("select n from hits", &["120"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_spread_over_the_nodes_and_see_every_acknowledged_commit() {
+    let cluster = cluster().await;
+    let writer = cluster.write_endpoint().session().await;
+    let tables = "create table stock (id int primary key, n int); insert into stock values (1, 0);
+                  create table delay (id int primary key)";
+    writer.rows(tables).await.unwrap();
+    let mut readers = Vec::new();
+    for _ in 0..12 {
+        let reader = cluster.read_endpoint().session().await;
+        assert_eq!(value(&reader, "select n from stock").await, "0");
+        readers.push(reader);
+    }
+    let update_and_read = async |n: i32| {
+        writer.rows(&format!("update stock set n = {n}")).await.unwrap();
+        let values = join_all(readers.iter().map(|it| value(it, "select n from stock"))).await;
+        assert_eq!(values, vec![n.to_string(); readers.len()]);
+    };
+    let on_replicas =
+        "select count(*) > 0 from pg_stat_activity where query = 'select n from stock'";
+    let mut spread = Vec::new();
+    for node in [2, 3] {
+        spread.push(cluster.node(node).value(on_replicas).await);
+    }
+    assert!(spread.contains(&"t".to_owned()), "no read has run on a replica");
+    for n in 1..=30 {
+        update_and_read(n).await;
+    }
+
+    // These locks stop apply on both replicas.
+    let blockers = [cluster.node(2).session().await, cluster.node(3).session().await];
+    for blocker in &blockers {
+        blocker.rows("begin; lock table delay in share mode").await.unwrap();
+    }
+    writer.rows("insert into delay values (1)").await.unwrap();
+    update_and_read(31).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn multi_master_writes_are_one_setting_away() {
+    let cluster = cluster().await;
+    cluster.write_endpoint().sql("create table origin (id int primary key, node int)").await;
+    cluster.all_show("table origin", &[]).await;
+    let (mut nodes, mut clients) = (std::collections::BTreeSet::new(), Vec::new());
+    eventually("a write runs on a replica", NOTICED, async || {
+        let (mut client, _) =
+            Wire::login(&cluster.read_endpoint(), &[("synapsedb.route", "any")]).await;
+        let id = clients.len();
+        nodes.insert(
+            client.value(&format!("insert into origin select {id}, ({NODE}) returning node")).await,
+        );
+        clients.push(client);
+        if nodes.len() > 1 { Ok(()) } else { Err(format!("{nodes:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_of_other_agents_survive_the_loss_of_the_primary() {
+    let cluster = binary().with_default_routing().with_default_durability().lay_out(3);
+    let own_endpoint = Server::new("the write endpoint of node 2", cluster.ports().postgres(9));
+    cluster.node(2).configure("router.write_listen", format!("127.0.0.1:{}", own_endpoint.port));
+    cluster.node(2).configure("router.write_wait_ms", 60_000);
+    cluster.start().await;
+    make_primary(&cluster, 1).await;
+    own_endpoint.sql("create table payment (id int primary key)").await;
+    await_rows(&own_endpoint, NODE, &["1"]).await;
+    let mut idle =
+        after(&own_endpoint, "set app.tenant = 'north'; insert into payment values (1)").await;
+    let mut open = after(&own_endpoint, "begin; insert into payment values (2)").await;
+    let mut pinned = after(&own_endpoint, "create temp table scratch ()").await;
+
+    cluster.node(1).kill_agent();
+    cluster.node(1).kill_postgres();
+    idle.value("insert into payment values (3)").await;
+    assert_eq!(idle.value("show app.tenant").await, "north");
+    let lines = open.query("commit").await;
+    assert!(lines[0].contains("C=40001"), "{lines:?}");
+    assert_eq!(open.value("select array_agg(id order by id) from payment").await, "{1,3}");
+    assert_ended(&mut pinned, "no request without a response has taken effect").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_server_refuses_at_once_and_an_older_node_keeps_its_pool() {
+    let cluster = binary().with_default_routing().lay_out(1);
+    let node = cluster.node(1);
+    node.configure("postgres.max_connections", 60);
+    cluster.start().await;
+    let mut clients = Vec::new();
+    let refusal = loop {
+        let (client, lines) = Wire::login(&cluster.write_endpoint(), &[]).await;
+        if client.status == 0 {
+            break lines.join("\n");
+        }
+        clients.push(client);
+        assert!(clients.len() < 60);
+    };
+    assert!(refusal.contains("C=53300") && refusal.contains("pool_mode"), "{refusal}");
+
+    // Releases up to 0.4.0 wrote no such file.
+    clients.clear();
+    node.stop();
+    std::fs::remove_file(node.folder().join("config-version")).unwrap();
+    cluster.start().await;
+    let config = std::fs::read_to_string(node.folder().join("agent.toml")).unwrap();
+    assert!(config.contains("pool_mode = \"transaction\""), "{config}");
+    for _ in 0..100 {
+        clients.push(after(&cluster.write_endpoint(), "select 1").await);
+    }
+}

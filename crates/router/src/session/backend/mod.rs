@@ -1,0 +1,28 @@
+//! The state of a session that has its own backend, which is the default.
+//!
+//! The backend serves one client and ends with it, so the client's messages pass unchanged. The router only records what
+//! it needs to replace the backend after a failover, a switchover or a handover. It does so only while it can prove that
+//! the new backend is equivalent (`proof`); any other session is *pinned*, and ends with its backend.
+//! `lifecycle::own_backend` routes the transactions of such a session.
+
+pub(super) mod proof;
+pub(super) mod restoration;
+mod statements;
+pub(super) mod type_oids;
+
+use std::time::Instant;
+
+use crate::servers::connection::Connection;
+
+/// A session's backend between transactions.
+#[derive(Default)]
+pub(crate) struct OwnBackend {
+    /// Absent during a transaction, and from the loss of a backend until the next request.
+    pub(super) idle: Option<Box<Connection>>,
+    /// The idle backend has closed its connection.
+    pub(super) is_lost: bool,
+    /// The session has moved to the primary, and does not return to a replica.
+    pub(super) stays_on_primary: bool,
+    /// The start of the backend whose OIDs the proof has recorded.
+    pub(super) oids_noted: Option<Instant>,
+}

@@ -1,0 +1,88 @@
+//! Keeps a client from decoding a value with the type information of another node.
+//!
+//! A user-defined type has a different OID on each node, and drivers look these OIDs up once per connection.
+
+use super::proof::Proof;
+use crate::session::client::ClientStream;
+use crate::session::context::SessionContext;
+use crate::wire::messages::{Failure, split_text};
+
+/// PostgreSQL's `FirstNormalObjectId`.
+const USER_OID_MIN: u32 = 16384;
+pub(crate) const ROW_DESCRIPTION: u8 = b'T';
+pub(crate) const PARAMETER_DESCRIPTION: u8 = b't';
+
+/// Whether the body of a RowDescription or a ParameterDescription has the OID of a user-defined type.
+pub(crate) fn are_described(tag: u8, body: &[u8]) -> bool {
+    if tag == PARAMETER_DESCRIPTION {
+        return are_listed(body);
+    }
+    let mut rest = body.get(2..).unwrap_or_default();
+    while let Some((_, after_name)) = split_text(rest)
+        && let Some((fields, after)) = after_name.split_first_chunk::<18>()
+    {
+        if u32::from_be_bytes([fields[6], fields[7], fields[8], fields[9]]) >= USER_OID_MIN {
+            return true;
+        }
+        rest = after;
+    }
+    false
+}
+
+/// Like [`are_described`] for the part of a Parse body that follows the statement's name.
+pub(crate) fn are_declared(parse: &[u8]) -> bool {
+    split_text(parse).is_some_and(|(_, types)| are_listed(types))
+}
+
+fn are_listed(counted: &[u8]) -> bool {
+    let (oids, _) = counted.get(2..).unwrap_or_default().as_chunks();
+    oids.iter().any(|oid| u32::from_be_bytes(*oid) >= USER_OID_MIN)
+}
+
+/// Handles such an OID that is about to pass between the client and its backend. A read that the router has sent to a
+/// replica runs again on the primary, so that the client learns the OIDs of the node on which it will write.
+///
+/// # Errors
+/// The client may know the OIDs of another node, so its session must end.
+pub(crate) fn admit(
+    context: &SessionContext,
+    client: &mut ClientStream,
+    proof: &mut Proof,
+    data: impl FnOnce() -> String,
+) -> Result<(), Failure> {
+    if !client.pacing.is_guess() {
+        proof.refute(context, "OIDs of user-defined types");
+    } else if client.pacing.must_rerun() || client.retry.is_possible() && !context.is_pinned() {
+        client.pacing.set_must_rerun(true);
+        return Ok(());
+    } else {
+        proof.note_oids_of(data());
+    }
+    if !proof.has_foreign_oids() {
+        return Ok(());
+    }
+    let (sqlstate, hint) = match context.entry.may_commit.get() {
+        true => ("08007", "Connect again. The request may have taken effect."),
+        false => ("57P01", "Connect again, so that the driver looks up the types of this node."),
+    };
+    let message = "terminating connection because it has moved to a node on which user-defined types have other OIDs";
+    Err(Failure::new(sqlstate, message, hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oids_of_user_defined_types_count() {
+        let column = |table: u32, r#type: u32| {
+            [&b"name\0"[..], &table.to_be_bytes(), &[0; 2], &r#type.to_be_bytes(), &[0; 8]].concat()
+        };
+        let row = |columns: &[Vec<u8>]| [vec![0, 2], columns.concat()].concat();
+        assert!(!are_described(ROW_DESCRIPTION, &row(&[column(20_000, 23), column(0, 16_383)])));
+        assert!(are_described(ROW_DESCRIPTION, &row(&[column(0, 23), column(0, 16_384)])));
+        assert!(are_described(PARAMETER_DESCRIPTION, b"\0\x02\0\0\0\x17\0\0\x40\0"));
+        assert!(are_declared(b"select $1\0\0\x01\0\0\x40\0"));
+        assert!(!are_declared(b"select 'abcd'\0\0\0"));
+    }
+}
