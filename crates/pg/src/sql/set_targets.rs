@@ -37,11 +37,6 @@ pub fn with_clauses(text: &[u8]) -> impl Iterator<Item = Target> {
     positions.filter_map(|reader| at(reader, text, true))
 }
 
-/// The target of the command or call with which a fragment of SQL starts.
-pub fn at_start(fragment: &[u8]) -> Option<Target> {
-    at(Reader::new(fragment), fragment, true)
-}
-
 impl Target {
     /// The name, if it is that of a custom parameter.
     pub fn custom_name(self) -> Option<String> {

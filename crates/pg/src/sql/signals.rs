@@ -26,8 +26,8 @@ pub fn process_ids(text: &[u8]) -> Vec<Range<usize>> {
     found
 }
 
-/// Whether a statement that returns rows calls `pg_backend_pid` other than as the operand of a comparison.
-pub fn returns_process_id(text: &[u8]) -> bool {
+/// Whether a query string calls `pg_backend_pid` other than as the operand of a comparison.
+pub fn exposes_process_id(text: &[u8]) -> bool {
     has_suffix(text) && commits::texts(text).any(|statement| has_process_id(&Tokens::of(statement)))
 }
 
@@ -45,10 +45,7 @@ fn has_process_id(tokens: &Tokens<'_>) -> bool {
             && !follows_comparison
             && !tokens.is(at + 3, &["=", "<", "!"])
     };
-    let mut positions = 1..tokens.len();
-    (tokens.is(0, &["select", "values", "with"])
-        || positions.clone().any(|at| tokens.is(at, &["returning"])))
-        && positions.any(is_call)
+    (1..tokens.len()).any(is_call)
 }
 
 fn has_suffix(text: &[u8]) -> bool {
@@ -93,7 +90,7 @@ mod tests {
             ("begin; select pg_backend_pid(), txid_current()", true),
             ("select register(pid => pg_backend_pid())", true),
             ("insert into workers values (pg_backend_pid()) returning pid", true),
-            ("insert into audit values (pg_backend_pid())", false),
+            ("insert into audit values (pg_backend_pid())", true),
             ("select 'pg_backend_pid()'", false),
             ("select from pg_locks where pid = pg_catalog.pg_backend_pid()", false),
             (
@@ -101,7 +98,7 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(returns_process_id(text.as_bytes()), reads, "{text}");
+            assert_eq!(exposes_process_id(text.as_bytes()), reads, "{text}");
         }
     }
 }

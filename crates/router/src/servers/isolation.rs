@@ -20,8 +20,6 @@ pub(crate) enum Leftover {
     None,
     /// A reset removes the state.
     Resettable,
-    /// The state can include a random seed, which the reset must replace too.
-    Seed,
     /// The state can survive a reset, so the connection never serves another client.
     Permanent,
 }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use synapsedb_pg::quote;
 
 use super::connection::{Connection, QueryError, RoutinePlans};
-use super::isolation::{Leftover, Usage};
+use super::isolation::Usage;
 use super::settings::{Interner, Settings, difference};
 
 pub(crate) const TEMPORARY_SCHEMA: &str = "pg_temp as the current schema";
@@ -251,9 +251,6 @@ pub(crate) async fn reset(
     server.residue.take_if(|residue| !residue.has_cache);
     if server.residue.is_none() {
         sql.push_str("discard sequences;");
-    }
-    if server.usage.leftover == Leftover::Seed {
-        let _ = write!(sql, "select pg_catalog.setseed({});", rand::random::<f64>());
     }
     let settings = difference(&server.startup, wanted);
     // The server reads the whole string in the previous client's encoding.

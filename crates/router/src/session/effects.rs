@@ -106,11 +106,6 @@ impl SessionEffects {
         self.catalog.snapshot().catalog.total().has(any)
     }
 
-    /// Like [`Self::exist`], but also true if the catalog could not be read.
-    pub(super) fn may_exist(&self, any: &[Effect]) -> bool {
-        self.rejected_at.is_some() || self.exist(any)
-    }
-
     /// Whether only the server can report what code with these effects has left to publish.
     pub(super) fn hides_changes(&self, effects: &Effects) -> bool {
         effects.has(&[Effect::Unknown, Effect::MayHideChanges])

@@ -45,7 +45,7 @@ async fn a_parameter_with_a_computed_name_is_kept() {
 async fn a_tenant_parameter_set_by_dynamic_sql_follows_the_client_to_the_readers() {
     let cluster = crate::shared().await;
     let objects = "create function enter_tenant(id int) returns void language plpgsql as
-            $$ declare q text := 'RESET ROLE; SET app.tenant = ' || id; begin execute q; end $$;
+            $$ begin execute format('RESET ROLE; SET app.tenant = %L', id); end $$;
         create function own_tenant() returns text return current_setting('app.tenant', true);
         create table tenant_task (owner text primary key); insert into tenant_task values ('7'), ('8');
         alter table tenant_task enable row level security, force row level security;
@@ -85,6 +85,20 @@ async fn state_other_than_tables_and_parameters_pins_the_session() {
         client.value(sql).await;
         assert!(is_pinned(&mut client).await, "{sql}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_code_pins_the_session() {
+    let cluster = crate::shared().await;
+    let objects = "create function load(id int) returns text return set_config('app.' || 'tenant' || id, 'north', false);
+        create function log_in(hook text) returns void language plpgsql
+            as $$ begin execute format('select hooks.%I(1)', hook); end $$";
+    create(&cluster, "hooks", objects).await;
+    let (mut client, _) = Wire::login(&cluster.split_endpoint(), &[]).await;
+    client.value("select hooks.log_in('load')").await;
+    assert_eq!(client.value("select current_setting('app.tenant1', true)").await, "north");
+    assert!(is_pinned(&mut client).await);
+    client.value("drop schema hooks cascade").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,10 +200,8 @@ async fn audit_triggers_and_common_extensions_keep_transaction_pooling() {
             salt text default gen_salt('md5'));
         create table account_log (like account);
         create function log_row() returns trigger language plpgsql as $$
-            declare command text := 'select 1';
             begin
                 execute format('insert into audited.%s_log select ($1).*', tg_table_name) using new;
-                execute command;
                 return null;
             end $$;
         create trigger audit after insert on account for each row execute function log_row()"#;

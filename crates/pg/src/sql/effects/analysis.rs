@@ -8,7 +8,6 @@ use serde_json::Value;
 use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
-use crate::sql::lexer::{Kind, Lexer, is_any};
 use crate::sql::parse_settings::{self, Change};
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
@@ -27,8 +26,6 @@ const DEPTH_MAX: u32 = 4;
 /// The analysis of a text may compute and parse this multiple of its length, plus [`BUDGET_MIN`] bytes.
 const BUDGET_FACTOR: usize = 8;
 const BUDGET_MIN: usize = 16 << 10;
-/// A routine with more computed commands is not searched for their sources.
-const COMPUTED_MAX: usize = 32;
 /// PostgreSQL's `CURSOR_OPT_HOLD`.
 const WITH_HOLD: i64 = 0x20;
 /// PostgreSQL's `ShareLock`, the weakest mode that blocks writers.
@@ -47,13 +44,6 @@ const GLOBAL_TYPES: [ObjectType; 5] = [
 
 /// How `definitions.sql` starts the source of a routine in another language.
 const FOREIGN_SOURCE: &str = "execute unknown(";
-/// The words with which PL/Python, PL/Perl, PL/Tcl and PLV8 refer to variables that outlast a call.
-const SESSION_VARIABLES: [&str; 5] = ["GD", "SD", "_SHARED", "global", "globalThis"];
-const COMMANDS: &[&str] = &[
-    "select", "insert", "update", "delete", "merge", "with", "values", "table", "create", "alter",
-    "drop", "truncate", "grant", "revoke", "comment", "refresh", "analyze", "reindex", "copy",
-    "lock", "call", "explain", "set", "reset", "listen", "unlisten", "notify",
-];
 
 /// How code uses an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,8 +71,6 @@ pub(super) struct Analysis {
     budget: usize,
     /// Unknown code has mentioned a command with a SET clause.
     expects_set_clause: bool,
-    /// Unknown code, or a string in it, starts like an SQL command.
-    pub(super) mentions_command: bool,
 }
 
 impl Analysis {
@@ -111,7 +99,6 @@ impl Analysis {
         self.effects.insert_if(mentions_commit_scope(code.as_bytes()), E::MaySetScope);
         let code = code.replace("\\n", " ");
         let tokens = Tokens::of(code.as_bytes());
-        self.mentions_command |= is_command(code.as_bytes());
         for at in 0..tokens.len() {
             let name = tokens.name(at).unwrap_or_default();
             let target = || {
@@ -202,7 +189,6 @@ impl Analysis {
         self.effects.add(&Effects::of_commit_settings(body.as_bytes()));
         self.depth += 1;
         let (fragments, mut unresolved) = (plpgsql::fragments(body), Vec::new());
-        let mut computed = Vec::new();
         for fragment in &fragments {
             let sql = match fragment {
                 Fragment::Static(sql) | Fragment::Dynamic(sql) => sql,
@@ -214,7 +200,8 @@ impl Analysis {
             if let (Some(tree), Fragment::Dynamic(_)) = (self.statement(sql), fragment) {
                 let targets = &open(&tree[0]["stmt"]).1["target_list"];
                 let command = template::evaluate(&open(&targets[0]).1["val"], &mut self.budget);
-                computed.extend(command.trim_start().starts_with(UNQUOTED).then_some(sql));
+                let is_computed = command.trim_start().starts_with(UNQUOTED);
+                self.effects.insert_if(is_computed, E::ComputesCommand);
                 if command.contains(UNQUOTED) {
                     self.effects.insert(&[E::LocksAny, E::NodeLocal]);
                     unresolved.push(sql);
@@ -230,19 +217,7 @@ impl Analysis {
             // Any string constant may become part of a command.
             unresolved.into_iter().for_each(|sql| self.strings(sql));
         }
-        if body.starts_with(FOREIGN_SOURCE) {
-            self.foreign_code(body);
-        } else if computed.len() > COMPUTED_MAX
-            || computed.iter().any(|sql| !self.mentions_command || is_fetched(sql, body))
-        {
-            self.effects.insert(&[E::RunsHiddenCommand]);
-        }
-    }
-
-    fn foreign_code(&mut self, source: &str) {
-        self.effects.insert(&[E::RunsForeignCode]);
-        let mut words = source.split(|it: char| !it.is_alphanumeric() && it != '_');
-        self.effects.insert_if(words.any(|it| SESSION_VARIABLES.contains(&it)), E::UsesVariables);
+        self.effects.insert_if(body.starts_with(FOREIGN_SOURCE), E::RunsForeignCode);
     }
 
     fn statement(&mut self, sql: &str) -> Option<Value> {
@@ -458,7 +433,7 @@ impl Analysis {
             (None | Some("plpgsql"), body) => self.routine(body),
             (Some(_), body) => {
                 self.opaque(body);
-                self.foreign_code(body);
+                self.effects.insert(&[E::RunsForeignCode]);
             }
         }
     }
@@ -526,27 +501,6 @@ fn changes_globals(tokens: &Tokens<'_>, at: usize, word: &str) -> bool {
         }
         _ => false,
     }
-}
-
-/// Whether a string starts like an SQL command. A single word is more likely a value, such as that of TG_OP.
-fn is_command(string: &[u8]) -> bool {
-    let first = Lexer::new(string).find(|token| token.kind != Kind::Symbol(b'('));
-    first.is_some_and(|verb| {
-        is_any(&string[verb.start..verb.end], COMMANDS) && verb.end < string.len()
-    })
-}
-
-/// Whether a routine fills the first variable of a [`Fragment::Dynamic`] from a query that shows no command.
-fn is_fetched(dynamic: &str, body: &str) -> bool {
-    let (variable, tokens) = (Tokens::of(dynamic.as_bytes()).name(1), Tokens::of(body.as_bytes()));
-    let positions = Vec::from_iter(0..tokens.len());
-    positions.split(|at| tokens.is(*at, &[";", "loop"])).any(|statement| {
-        let assigns = |at: &usize| {
-            tokens.is(*at, &["into", "strict", "for"]) && tokens.name(at + 1) == variable
-        };
-        statement.iter().any(assigns)
-            && !statement.iter().filter_map(|at| tokens.string(*at)).any(|it| is_command(&it))
-    })
 }
 
 /// A qualified name without its qualifiers.

@@ -361,13 +361,12 @@ fn dependency(code: &str) -> Analysis {
 /// The effects of an object that a computed name may denote. Its sequences and table locks are found at run time.
 fn generalized(effects: &Effects) -> Effects {
     let mut general = effects.without_items();
-    // A single table with these effects must not make every generic audit trigger fail or pin its session.
+    // A single table with these effects must not make every generic audit trigger fail.
     general.weaken(&[
         Effect::AdvisoryLock,
         Effect::SetsComputed,
         Effect::HoldsUnlisted,
-        Effect::RunsHiddenCommand,
-        Effect::UsesVariables,
+        Effect::ComputesCommand,
     ]);
     // A single table must not make the commits of all such triggers wait for the agent or raise a warning.
     let hides_changes = general.has(&[Effect::SetsSequence, Effect::ChangesGlobals]);

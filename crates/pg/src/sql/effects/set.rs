@@ -35,16 +35,14 @@ pub enum Effect {
     Releases,
     /// Creates session state that the server cannot list, such as a random seed or a `dblink` connection.
     HoldsUnlisted,
-    /// Runs a command that appears nowhere in the code.
-    RunsHiddenCommand,
+    /// Runs a command of which even the first word is computed, for example from an argument.
+    ComputesCommand,
     /// Runs compiled or interpreted code, which can keep state that SQL cannot reset.
     RunsForeignCode,
     /// Declares a variable of a type that depends on the session. A backend resolves the name only once.
     CachesTypes,
     /// Has a literal such as `'now'`, whose value a backend keeps in its plans.
     CachesTime,
-    /// Uses the session variables of an interpreter or an extension.
-    UsesVariables,
     /// Changes a parameter for the transaction, which affects the plans that are cached meanwhile.
     SetsLocally,
     /// Changes a parameter for the transaction that may affect how its later statements are parsed.
@@ -103,8 +101,6 @@ pub enum Effect {
 const HIDDEN_STATE: &[Effect] = &[
     Effect::Unknown,
     Effect::RunsForeignCode,
-    Effect::RunsHiddenCommand,
-    Effect::UsesVariables,
     Effect::HoldsUnlisted,
     Effect::SetsComputed,
     Effect::ComputesName,
@@ -332,7 +328,7 @@ impl Effects {
             "pg_backend_pid" => &[E::ReadsProcessId],
             "lo_creat" | "lo_create" | "lo_from_bytea" | "lo_import" | "lo_put" | "lo_truncate"
             | "lo_truncate64" | "lo_unlink" | "lowrite" => &[E::NodeLocal, E::WritesLargeObject],
-            _ if starts(&["pgv_"]) => &[E::Unknown, E::UsesVariables],
+            _ if starts(&["pgv_"]) => &[E::Unknown, E::RunsForeignCode],
             _ if starts(&["query_to_xml", "ts_stat"]) => &[E::Unknown, E::LocksAny],
             _ if starts(&["pg_advisory_unlock", "lo_", "loread"]) => &[E::NodeLocal],
             _ if starts(&["pg_advisory_", "pg_try_advisory_"]) => &[E::AdvisoryLock, E::NodeLocal],

@@ -59,17 +59,9 @@ impl Catalog {
             if mentioned.effects.has(&[E::SetsSequence]) {
                 effects.insert(&[E::SetsSequence]);
             }
-            if effects.has(&[E::RunsHiddenCommand]) {
+            if effects.has(&[E::ComputesCommand]) {
                 for effect in [E::ChangesGlobals, E::CreatesTable] {
                     effects.insert_if(mentioned.effects.has(&[effect]), effect);
-                }
-            }
-            if mentioned.mentions_command && effects.has(&[E::RunsHiddenCommand]) {
-                // The statement supplies the command, which may in turn hide its state.
-                let settings = mentioned.effects.items().iter().cloned();
-                settings.for_each(|item| effects.insert_item(item));
-                if !mentioned.effects.has(&[E::SetsComputed, E::HoldsUnlisted]) {
-                    effects.remove(&[E::RunsHiddenCommand]);
                 }
             }
         }

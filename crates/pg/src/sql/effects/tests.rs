@@ -81,11 +81,11 @@ fn routines_have_the_effects_of_their_statements() {
         ("set local seed = 0.5", &[E::Holds, E::HoldsUnlisted]),
         (
             "execute (select command from t)",
-            &[E::Unknown, E::RunsHiddenCommand, E::LocksAny, E::NodeLocal],
+            &[E::Unknown, E::ComputesCommand, E::LocksAny, E::NodeLocal],
         ),
         (
             "execute unknown('GD[1] = a')",
-            &[E::Unknown, E::UsesVariables, E::RunsForeignCode, E::LocksAny, E::NodeLocal],
+            &[E::Unknown, E::RunsForeignCode, E::LocksAny, E::NodeLocal],
         ),
         ("select set_config(name, '', false) from pg_settings", &[E::Sets]),
         (
@@ -209,9 +209,8 @@ fn statements_have_only_the_effects_of_code_that_they_can_reach() {
         ("call purge('t')", E::LocksAny, false),
         ("do $$ begin execute format('select %I()', a); end $$", E::LocksAny, true),
         ("select moddatetime()", E::Unknown, false),
-        ("select run(command) from t", E::RunsHiddenCommand, true),
-        ("select run('set app.' || a)", E::RunsHiddenCommand, true),
-        ("select run('/* purge */ delete from t')", E::RunsHiddenCommand, false),
+        ("select run('create role a')", E::ChangesGlobals, true),
+        ("call purge('create role a')", E::ChangesGlobals, false),
         ("truncate other", E::Holds, false),
         ("TRUNCATE other CASCADE", E::Holds, true),
         ("do 'begin truncate other cascade; end'", E::Holds, true),

@@ -101,9 +101,9 @@ impl Session {
             return self.settings.add_traits(Flags::MAY_SET.with(Flags::SETS_UNNAMED));
         };
         self.settings.add_traits(effects::traits_of(&found));
-        self.settings.custom.note_effects(&found);
+        self.settings.custom.note_effects(&found, false);
         self.settings.placeholders.note_effects(&self.context, server, &found);
-        leftover::note_effects(server, &found, &self.settings.effects);
+        leftover::note_effects(server, &found);
         self.sequences.note_effects(&found);
     }
 

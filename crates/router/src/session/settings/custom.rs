@@ -9,30 +9,23 @@ use synapsedb_pg::sql::set_targets::{self, Target};
 use synapsedb_pg::sql::traits::{Flags, contains};
 use synapsedb_pg::sql::{commits, effects, session_scope};
 
-use crate::session::effects::Examination;
 use crate::session::shards::bind::Parameters;
 
 /// The maximum number of names that are taken from the statements of one client.
 pub(super) const NAMES_MAX: usize = 1_000;
-/// In a statement that is not examined, a parameter's name must end within this distance from its SET.
-const FRAGMENT_BYTES: usize = 256;
 
 /// The custom settings that a session may have changed.
 #[derive(Default)]
 pub(crate) struct CustomSettings {
     pub(crate) names: BTreeSet<String>,
-    /// Further names that the transaction may have set.
-    pub(super) guessed: BTreeSet<String>,
     /// The connection may have settings whose names are not tracked.
     pub(super) has_unknown: bool,
     /// A statement has computed the name of such a setting, which pins the session.
     has_computed: bool,
     /// The connection has other state that the server cannot list or reset, which pins the session permanently.
     has_unlisted: bool,
-    /// Unknown code is likely to have created such state.
-    has_hidden: bool,
-    /// The last bytes so far of a statement that is too long to be examined.
-    unexamined: Option<Vec<u8>>,
+    /// The session has run unknown code, which pins it permanently too.
+    has_run_unknown: bool,
     /// The latest statement has reset all settings.
     is_reset: bool,
     /// The transaction may have changed settings other than those in `names`.
@@ -51,10 +44,11 @@ impl CustomSettings {
     pub(crate) fn pin(&self, is_guarded: bool) -> Option<&'static str> {
         if self.has_computed {
             Some("a parameter with a computed name")
+        } else if self.has_unlisted {
+            Some("state that the server cannot list")
         } else {
             // On a reader of the split endpoint, a pinned session could never write again.
-            (self.has_unlisted || self.has_hidden && !is_guarded)
-                .then_some("state that the server cannot list")
+            (self.has_run_unknown && !is_guarded).then_some("unknown code")
         }
     }
 
@@ -128,45 +122,6 @@ impl CustomSettings {
         }
     }
 
-    pub(crate) fn is_in_unexamined(&self) -> bool {
-        self.unexamined.is_some()
-    }
-
-    /// Searches the next part of a statement that is too long to be examined. Its strings and comments count too.
-    pub(crate) fn search_unexamined(&mut self, part: &[u8], is_last: bool) {
-        let mut text = self.unexamined.take().unwrap_or_default();
-        text.extend_from_slice(part);
-        let end = text.len().saturating_sub(if is_last { 0 } else { FRAGMENT_BYTES });
-        let starts =
-            text.windows(3).take(end).enumerate().filter(|(_, it)| it.eq_ignore_ascii_case(b"set"));
-        for (at, _) in starts {
-            match set_targets::at_start(&text[at..text.len().min(at + FRAGMENT_BYTES)]) {
-                Some(Target::Name(name)) if name.contains('.') => {
-                    self.note_target(Target::Name(name), Flags::MAY_SET)
-                }
-                Some(Target::Bound(_) | Target::Expression) => self.has_computed = true,
-                Some(Target::Name(_) | Target::Unreadable) | None => {}
-            }
-        }
-        self.unexamined = (!is_last).then(|| text.split_off(end));
-    }
-
-    /// Records the two-part names in the text or the parameters of a statement that sets a parameter without naming it.
-    pub(crate) fn guess_names(&mut self, bytes: &[u8], statement: &Examination) {
-        let Examination { traits, effects, .. } = statement;
-        // ALTER ROLE and similar commands name parameters of other sessions.
-        let is_unnamed = traits.has(Flags::MAY_SET)
-            && traits.has(Flags::SETS_UNNAMED)
-            && (traits.has(Flags::MAY_HOLD.with(Flags::CALLS)) || !traits.has(Flags::UTILITY));
-        if is_unnamed || effects.has(&[Effect::Unknown]) && contains(bytes, b"set") {
-            let words = bytes.split(|byte| !byte.is_ascii_alphanumeric() && !b"_.".contains(byte));
-            let names = words.filter(|word| word.contains(&b'.') && word[0].is_ascii_alphabetic());
-            let room = NAMES_MAX.saturating_sub(self.guessed.len());
-            self.guessed
-                .extend(names.take(room).map(|name| String::from_utf8_lossy(name).to_lowercase()));
-        }
-    }
-
     /// Records the settings that a statement changes directly.
     pub(crate) fn note_statement(&mut self, text: &[u8], traits: Flags) {
         self.has_general |= traits.has(Flags::MAY_SET) && !session_scope::sets_only_custom(text);
@@ -177,11 +132,12 @@ impl CustomSettings {
         self.has_setter |= traits.has(Flags::MAY_SET);
     }
 
-    /// Records the settings that a statement changes indirectly.
-    pub(crate) fn note_effects(&mut self, effects: &Effects) {
+    /// Records the settings that a statement changes indirectly. If the effects are provisional, the statement will be
+    /// examined again.
+    pub(crate) fn note_effects(&mut self, effects: &Effects, is_provisional: bool) {
         self.has_computed |= effects.has(&[Effect::SetsComputed]);
         self.has_unlisted |= effects.has(&[Effect::HoldsUnlisted]);
-        self.has_hidden |= effects.has(&[Effect::RunsHiddenCommand, Effect::UsesVariables]);
+        self.has_run_unknown |= effects.has(&[Effect::Unknown]) && !is_provisional;
         self.has_unknown |= effects.has(&[Effect::SetsComputed, Effect::Unknown]);
         self.has_general |= self.has_unknown || effects.has(&[Effect::Sets]);
         self.has_setter |= changes_settings(effects);

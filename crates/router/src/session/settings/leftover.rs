@@ -7,7 +7,7 @@ use synapsedb_pg::sql::{session_scope, signals};
 
 use crate::servers::connection::Connection;
 use crate::servers::isolation::Leftover;
-use crate::session::effects::{Examination, SessionEffects};
+use crate::session::effects::Examination;
 
 /// The traits that do not indicate session state. The commands behind [`Flags::UTILITY`] are checked separately.
 const STATELESS: Flags = Flags::WRITES
@@ -21,11 +21,17 @@ const STATELESS: Flags = Flags::WRITES
     .with(Flags::CHANNELS)
     .with(Flags::OWN);
 /// The effects whose state can survive a reset.
-const PERMANENT: &[Effect] = &[Effect::HoldsUnlisted, Effect::RunsForeignCode, Effect::CachesTypes];
+const PERMANENT: &[Effect] = &[
+    Effect::Unknown,
+    Effect::HoldsUnlisted,
+    Effect::RunsForeignCode,
+    Effect::CachesTypes,
+    Effect::SetsComputed,
+    Effect::ComputesName,
+];
 
-/// Records the execution of the session's current statement.
-pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &SessionEffects) {
-    let statement = session.current();
+/// Records the execution of a statement.
+pub(crate) fn note_statement(server: &mut Connection, text: &[u8], statement: &Examination) {
     let mut other_traits = statement.traits;
     other_traits.remove(STATELESS);
     let is_stateless = other_traits.is_empty()
@@ -39,23 +45,20 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], session: &Ses
     } else if !is_stateless {
         server.usage.note(Leftover::Resettable);
     }
-    if signals::returns_process_id(text) {
+    let code_reads_id =
+        statement.effects.has(&[Effect::ReadsProcessId]) && !signals::mentions_process_id(text);
+    if code_reads_id || signals::exposes_process_id(text) {
         // A later `pg_terminate_backend` or `pg_cancel_backend` with that ID must not affect another client.
         server.usage.note(Leftover::Permanent);
     }
-    note_effects(server, &statement.effects, session);
+    note_effects(server, &statement.effects);
 }
 
-pub(crate) fn note_effects(server: &mut Connection, effects: &Effects, session: &SessionEffects) {
-    server.usage.note(if effects.is_stateless() {
-        Leftover::None
-    } else if effects.has(PERMANENT)
-        || effects.has(&[Effect::Unknown]) && session.may_exist(PERMANENT)
-    {
-        // Unknown SQL can call any routine of the database.
+pub(crate) fn note_effects(server: &mut Connection, effects: &Effects) {
+    server.usage.note(if effects.has(PERMANENT) {
         Leftover::Permanent
-    } else if effects.has(&[Effect::Unknown, Effect::SetsComputed]) {
-        Leftover::Seed
+    } else if effects.is_stateless() {
+        Leftover::None
     } else {
         Leftover::Resettable
     });

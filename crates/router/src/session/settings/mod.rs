@@ -191,7 +191,7 @@ impl ClientSettings {
         let scope = may_set_scope.then(|| COMMIT_SCOPE.to_owned());
         // Unknown code can call any routine.
         let reachable = self.custom.has_unknown.then(|| self.effects.total_on(server.node()));
-        let names = self.custom.names.union(&self.custom.guessed).chain(known).cloned();
+        let names = self.custom.names.iter().chain(known).cloned();
         let names = names.chain(scope).chain(reachable.iter().flat_map(custom::settings));
         self.placeholders.without_foreign(server, names.collect())
     }

@@ -90,7 +90,6 @@ impl Forwarder<'_, '_> {
     pub(crate) fn revalidate(&mut self, tag: u8, length: usize) -> Option<Step> {
         let body = self.received(self.at, length);
         let name = match tag {
-            _ if self.context.has_own_backend() => return None,
             b'B' => second_text(body)?,
             b'D' => split_text(body.strip_prefix(b"S")?)?.0,
             _ => return None,

@@ -1,18 +1,12 @@
-//! Forwards Parse, Bind, Describe and Close, with the server's names of the client's statements.
+//! Forwards Parse, Bind, Describe and Close.
 
-use std::rc::Rc;
-
-use bytes::BufMut as _;
-use synapsedb_pg::sql::prepared_names::Command;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::{Forwarder, NAMES_BYTES_MAX, NOBODY, Step};
+use super::{Forwarder, NAMES_BYTES_MAX, Step};
 use crate::servers::account::add;
 use crate::session::commit::endpoint_marker::{prepared_shape, unknown_shape};
-use crate::session::routing::router_settings;
-use crate::session::statements::shared::{NAME_PREFIX, Statement};
 use crate::session::{split, statements};
-use crate::wire::messages::{Failure, HEADER_BYTES, put_message, split_text, violation};
+use crate::wire::messages::{Failure, HEADER_BYTES, split_text, violation};
 
 /// The longest Describe or Close message.
 const SHORT_BYTES_MAX: usize = 16 * 1024;
@@ -21,7 +15,6 @@ impl Forwarder<'_, '_> {
     /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
     fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
         let bind = self.received(self.at, length);
-        self.settings.custom.guess_names(bind, self.settings.effects.current());
         let text = statements::text(parse);
         if traits.has(Flags::SETS_UNNAMED)
             && self.settings.custom.note_bound_names(text, traits, parse, bind)
@@ -71,21 +64,11 @@ impl Forwarder<'_, '_> {
         }
         if self.must_wait_for(name) {
             return Ok(self.wait());
-        } else if self.context.has_own_backend() {
-            return Ok(self.pass_parse(name, rest, length));
         }
-        let statement = self.settings.parse_state.statement(
-            &self.context.worker.statements,
-            Some(self.server),
-            rest,
-            || router_settings::facts(text),
-        );
-        self.note_text(text, statement.traits);
-        let whole = HEADER_BYTES + length;
-        self.splice.drop(self.at, self.at + whole);
-        self.at += whole;
-        self.give_name(name, rest, statement);
-        Ok(Step::Next)
+        Ok(match self.context.has_own_backend() {
+            true => self.pass_parse(name, rest, length),
+            false => self.parse_pooled(name, rest, length),
+        })
     }
 
     /// Forwards the Parse of a statement whose text is too long to be kept. The statement exists only on this server
@@ -106,7 +89,7 @@ impl Forwarder<'_, '_> {
         }
         self.too_long();
         self.discard_before_unexamined(b'P', b"");
-        self.search_unexamined(length);
+        self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
         self.statements.unnamed.clear();
         self.server.unnamed = None;
         if !self.context.has_own_backend() {
@@ -180,43 +163,11 @@ impl Forwarder<'_, '_> {
             }
             self.bind_other(portal, &parse, length, values);
             return Ok(Step::Next);
-        } else if self.context.has_own_backend() {
-            return Ok(self.pass(length));
         }
-        let statement = self.resolve(name, statement);
-        self.ensure_named(&statement);
-        self.settings.parse_state.note_change(
-            &self.context.worker.statements,
-            statements::text(&statement.body),
-            seen,
-        );
-        let begin = self.at + HEADER_BYTES;
-        let new_length = length - name.len() + statement.name.len();
-        self.splice.drop(self.at, begin + values);
-        let out = self.splice.output();
-        out.put_u8(b'B');
-        out.put_u32((new_length + 4) as u32);
-        out.put_slice(portal);
-        out.put_u8(0);
-        out.put_slice(&statement.name);
-        out.put_u8(0);
-        self.at = begin + values;
-        self.client.inbox.set_passing(length - values);
-        self.statements.named.note_used(statement);
-        Ok(Step::Next)
-    }
-
-    /// Resolves a statement name in the current parse context.
-    pub(crate) fn resolve(&mut self, name: &[u8], statement: Rc<Statement>) -> Rc<Statement> {
-        let shared = &self.context.worker.statements;
-        self.settings.parse_state.resolve(
-            shared,
-            &mut self.statements.named,
-            name,
-            statement,
-            self.server,
-            &self.context.account,
-        )
+        Ok(match self.context.has_own_backend() {
+            true => self.pass(length),
+            false => self.bind_pooled((portal, name), (statement, seen), length, values),
+        })
     }
 
     /// Records the execution of the unnamed statement.
@@ -304,61 +255,19 @@ impl Forwarder<'_, '_> {
             }
             return Ok(self.pass(length));
         };
-        if self.context.has_own_backend() {
-            if closes {
-                self.statements.named.change(name, None, self.server.expected.request());
-                self.server.expected.closed();
+        Ok(match (self.context.has_own_backend(), closes) {
+            (true, true) => {
+                self.note_close(name);
+                self.pass(length)
             }
-            return Ok(self.pass(length));
-        } else if closes {
-            // The server keeps the statement for other clients. If there are none, the next Parse gets a new plan.
-            let held_by_name_and_here = Rc::strong_count(&statement) == 2;
-            statement.stale.set(statement.stale.get() || held_by_name_and_here);
-            self.statements.named.change(name, None, self.server.expected.request());
-            self.server.expected.closed();
-            self.replace(tag, length, NOBODY);
-            return Ok(Step::Next);
-        }
-        if let Some(step) = self.describe_execute(&statement.body, statement.traits, length) {
-            return Ok(step);
-        }
-        let statement = self.resolve(name, statement);
-        self.ensure_named(&statement);
-        self.replace(tag, length, &statement.name);
-        self.statements.named.note_used(statement);
-        Ok(Step::Next)
+            (true, false) => self.pass(length),
+            (false, true) => self.close_pooled(name, &statement, length),
+            (false, false) => self.describe_pooled(name, statement, length),
+        })
     }
 
-    /// Handles the Describe of a statement whose EXECUTE names a statement that the server knows by another name.
-    fn describe_execute(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Step> {
-        if self.context.has_own_backend() {
-            return None;
-        }
-        let text = statements::text(parse);
-        let mut references = self.references(text, traits);
-        references.retain(|reference| reference.command == Command::Execute);
-        if self.is_premature(references.first()?) {
-            return Some(self.wait());
-        }
-        let renamed = self.with_server_names(text, &references);
-        self.describe_other(&[&renamed, &parse[text.len()..]].concat(), length);
-        Some(Step::Next)
-    }
-
-    /// Replaces the message with a Describe or Close of another statement.
-    fn replace(&mut self, tag: u8, length: usize, name: &[u8]) {
-        let whole = HEADER_BYTES + length;
-        self.splice.drop(self.at, self.at + whole);
-        self.at += whole;
-        put_message(self.splice.output(), tag, &[b"S", name, b"\0"]);
-    }
-
-    /// Keeps a client from accessing the statements of other clients.
-    fn refuse_our_names(&self, name: &[u8]) -> Result<(), Failure> {
-        if name.starts_with(NAME_PREFIX.as_bytes()) {
-            let text = format!("statement names that begin with {NAME_PREFIX} are reserved");
-            return Err(violation(text));
-        }
-        Ok(())
+    pub(super) fn note_close(&mut self, name: &[u8]) {
+        self.statements.named.change(name, None, self.server.expected.request());
+        self.server.expected.closed();
     }
 }

@@ -1,10 +1,11 @@
-//! Forwards a client's messages to the server: renames prepared statements, first prepares those that the server
-//! connection lacks, and records the responses and session state that each message will cause.
+//! Forwards a client's messages to the server, and records the responses and session state that each will cause.
+//! Performs no I/O: it produces the bytes for the server, and the reason why the next message must wait.
 
 mod dumps;
 mod extended;
 mod hidden;
 mod missing_sync;
+mod pooled;
 mod signals;
 
 use synapsedb_pg::sql::effects::{Effect, Effects};
@@ -95,10 +96,6 @@ impl<'a> Forwarder<'a, '_> {
             if passed > 0 {
                 if self.commit.scope.drops_chunk(self.client.inbox.is_passing()) {
                     self.splice.drop(self.at, self.at + passed);
-                }
-                if self.settings.custom.is_in_unexamined() {
-                    let is_last = !self.client.inbox.is_passing();
-                    self.settings.custom.search_unexamined(&data[self.at..][..passed], is_last);
                 }
                 self.at += passed;
                 continue;
@@ -195,20 +192,29 @@ impl<'a> Forwarder<'a, '_> {
         }
     }
 
-    fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        if let Some(step) = self
-            .skip_failed_query(tag, length)
-            .or_else(|| self.avoid_placeholders(tag))
+    /// Does what must precede a message. Returns a step if the message must wait, or has been handled.
+    fn prepare_for(&mut self, tag: u8, length: usize) -> Option<Step> {
+        let is_pooled = !self.context.has_own_backend();
+        // The server ignores everything after a failed plan, and another client's parameters rule out this connection.
+        self.skip_failed_query(tag, length)
+            .or_else(|| is_pooled.then(|| self.avoid_placeholders(tag))?)
+            // The remaining decisions depend on the statement's effects.
             .or_else(|| self.find_effects(tag, length))
+            // The node is chosen by shard, imported snapshot, replication slot and advisory lock, in this order.
             .or_else(|| self.place_message(tag, length))
             .or_else(|| self.follow_batch_snapshot(tag))
             .or_else(|| self.follow_batch_slots(tag))
             .or_else(|| self.route_message(tag, length))
+            // That node needs the database, the prepared statement and the rows of other nodes.
             .or_else(|| self.wait_for_database(tag, length))
-            .or_else(|| self.revalidate(tag, length))
+            .or_else(|| is_pooled.then(|| self.revalidate(tag, length))?)
             .or_else(|| self.reach_shards(tag, length))
+            // Hidden statements come last, because the message must follow them at once.
             .or_else(|| self.precede_message(tag, length))
-        {
+    }
+
+    fn pass_on(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
+        if let Some(step) = self.prepare_for(tag, length) {
             return Ok(step);
         }
         match tag {
@@ -298,16 +304,14 @@ impl<'a> Forwarder<'a, '_> {
             true => self.settings.proof.refute(self.context, TOO_LONG),
             false => self.sequences.note_effects(&Effects::unknown()),
         }
-        self.settings.custom.note_effects(&Effects::unknown());
-        leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
-        self.settings.add_traits(ANYTHING);
+        self.note_unreadable();
     }
 
-    /// Starts to search such a statement for the names of parameters, while it is forwarded.
-    fn search_unexamined(&mut self, length: usize) {
-        let head = self.received(self.at, length);
-        self.settings.custom.search_unexamined(head, head.len() == length);
-        self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
+    /// Records a statement whose text the router cannot interpret.
+    fn note_unreadable(&mut self) {
+        self.settings.custom.note_effects(&Effects::unknown(), false);
+        leftover::note_effects(self.server, &Effects::unknown());
+        self.settings.add_traits(ANYTHING);
     }
 
     fn query(&mut self, length: usize) -> Step {
@@ -402,7 +406,7 @@ impl<'a> Forwarder<'a, '_> {
         if discards_inside {
             self.discard_inside_unexamined(head, length);
         }
-        self.search_unexamined(length);
+        self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
         self.pass_query(length)
     }
 
@@ -423,11 +427,10 @@ impl<'a> Forwarder<'a, '_> {
         }
         let current = effects.current();
         if !self.commit.wrapper.is_ending() {
-            leftover::note_statement(self.server, text, effects);
+            leftover::note_statement(self.server, text, current);
         }
         placeholders.note_statement(self.context, self.server, (text, current));
         custom.note_execution(text);
-        custom.guess_names(text, current);
         if !current.effects.is_trivial() {
             if current.effects.has(&[Effect::SetsParsing]) {
                 parse_state.note_unknown_change();
@@ -435,7 +438,7 @@ impl<'a> Forwarder<'a, '_> {
             if current.effects.has(&[Effect::SetsLiterals]) {
                 parse_state.note_literal_change();
             }
-            custom.note_effects(&current.effects);
+            custom.note_effects(&current.effects, current.is_provisional);
             self.commit.note_effects(&current.effects);
         }
         if self.context.has_own_backend() {
@@ -525,12 +528,10 @@ impl<'a> Forwarder<'a, '_> {
             self.client.retry.forbid();
         }
         if self.settings.reads_differently(seen) {
-            leftover::note_effects(self.server, &Effects::unknown(), &self.settings.effects);
-            self.settings.custom.search_unexamined(text, true);
+            self.note_unreadable();
             if self.context.has_own_backend() {
                 self.settings.proof.refute(self.context, "standard_conforming_strings = off");
             }
-            self.settings.add_traits(ANYTHING);
             self.client.retry.forbid();
         }
         if seen.has(Flags::CHANNELS) {
