@@ -111,6 +111,7 @@ async fn a_session_is_not_restored_if_its_statements_or_types_would_differ() {
     endpoint.sql("alter table shape add column sides int").await;
 
     make_primary(&cluster, 3).await;
+    assert_eq!(value(&session, NODE).await, "3");
     let error = session.query(&all, &[]).await.unwrap_err();
     assert!(error.as_db_error().unwrap().message().contains("result type"), "{error:?}");
     // The client may have looked the type up on the former primary.
@@ -172,6 +173,33 @@ async fn reads_spread_over_the_nodes_and_see_every_acknowledged_commit() {
     }
     writer.rows("insert into delay values (1)").await.unwrap();
     update_and_read(31).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_differs_between_nodes_is_read_on_the_primary() {
+    let cluster = cluster().await;
+    let writer = cluster.write_endpoint();
+    writer
+        .sql(
+            "create table event (id int) partition by list (id);
+             create unlogged table recent partition of event default; insert into event values (1);
+             create table page (id int primary key); insert into page values (1);
+             create view version as select xmin::text as number from page;
+             create function page_version() returns text stable language sql as 'select xmin::text from page'",
+        )
+        .await;
+    for sql in ["select count(*) from event", "table version", "select page_version()"] {
+        let (expected, mut readers) = (writer.value(sql).await, Vec::new());
+        for _ in 0..9 {
+            let reader = cluster.read_endpoint().session().await;
+            assert_eq!(value(&reader, sql).await, expected, "{sql}");
+            readers.push(reader);
+        }
+    }
+    let reader = cluster.read_endpoint().session().await;
+    let statement = reader.prepare("table page").await.unwrap();
+    let table = writer.value("select 'page'::regclass::oid").await;
+    assert!(statement.columns()[0].table_oid().is_none_or(|oid| oid.to_string() == table));
 }
 
 #[tokio::test(flavor = "multi_thread")]

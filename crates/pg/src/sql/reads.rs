@@ -50,7 +50,7 @@ const PORTABLE: [&str; 6] = [
 /// The object identifier types, without the prefix `reg`. Text search queries use `regconfig` only as an argument.
 const IDENTIFIER_TYPES: [&str; 9] =
     ["class", "collation", "namespace", "oper", "operator", "proc", "procedure", "role", "type"];
-const SYSTEM_COLUMNS: [&str; 6] = ["cmax", "cmin", "ctid", "tableoid", "xmax", "xmin"];
+pub(super) const SYSTEM_COLUMNS: [&str; 6] = ["cmax", "cmin", "ctid", "tableoid", "xmax", "xmin"];
 
 /// The classification of a query string.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,12 +247,15 @@ pub fn route_hint(text: &[u8]) -> Option<&str> {
 
 /// Whether a query string is one SET that any node accepts alike, and whose result the server can list.
 pub fn is_portable_setting(text: &[u8]) -> bool {
-    const EXCLUDED: [&str; 7] = [
+    const EXCLUDED: [&str; 10] = [
         "authorization",
         "characteristics",
+        "client_encoding",
+        "names",
         "role",
         "seed",
         "session_authorization",
+        "standard_conforming_strings",
         "synapsedb",
         "transaction",
     ];

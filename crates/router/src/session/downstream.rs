@@ -28,6 +28,7 @@ use crate::servers::trailing_call::TrailingCall;
 use crate::wire::messages::{self, Failure, HEADER_BYTES};
 use crate::wire::splice::Splice;
 
+const QUERY_CANCELED: &str = "57014";
 /// Longer messages are forwarded without being examined.
 const EXAMINED_BYTES_MAX: usize = 64 * 1024;
 /// The parameters that determine how the text of a statement is read. The server never reads it again.
@@ -116,6 +117,16 @@ impl ResponseForwarder<'_> {
                 refusal = self.admit_types(server, tag, body).err();
                 if refusal.is_some() {
                     break;
+                } else if tag == ROW_DESCRIPTION && !is_dropped && self.client.pacing.is_guess() {
+                    splice.drop(at, at + whole);
+                    messages::put_message(
+                        splice.output(),
+                        tag,
+                        &[&type_oids::without_tables(body)],
+                    );
+                    self.commit.requests.note_response(tag);
+                    at += whole;
+                    continue;
                 }
             }
             if !is_awaited && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
@@ -287,6 +298,8 @@ impl ResponseForwarder<'_> {
             return action;
         }
         self.commit.wrapper.fail();
+        self.routing.is_rerun_canceled |= self.client.pacing.must_rerun()
+            && messages::error_field(body, b'C') == Some(QUERY_CANCELED);
         let was_copying = server.expected.is_copying();
         let action = self.translate_error(server, body);
         self.statements.preamble.failed(server);

@@ -106,6 +106,11 @@ impl SessionEffects {
         self.catalog.snapshot().catalog.total().has(any)
     }
 
+    /// Like [`Self::exist`], but also true if the catalog could not be read.
+    pub(super) fn may_exist(&self, any: &[Effect]) -> bool {
+        self.rejected_at.is_some() || self.exist(any)
+    }
+
     /// Whether only the server can report what code with these effects has left to publish.
     pub(super) fn hides_changes(&self, effects: &Effects) -> bool {
         effects.has(&[Effect::Unknown, Effect::MayHideChanges])
@@ -237,7 +242,7 @@ impl SessionEffects {
         Ok(!is_canceled)
     }
 
-    /// Returns the actual effects of the recorded statements.
+    /// Returns the effects of the recorded statements, and whether a valid catalog has covered all of them.
     ///
     /// # Errors
     /// The connection was lost. The statements remain recorded.
@@ -245,7 +250,7 @@ impl SessionEffects {
         &mut self,
         worker: &Worker,
         server: &mut Connection,
-    ) -> Result<Effects, QueryError> {
+    ) -> Result<(Effects, bool), QueryError> {
         self.select(server.node());
         // In a large schema, new tables must not make all writers wait.
         let is_skipped = !self.is_deferred()
@@ -259,12 +264,11 @@ impl SessionEffects {
         for text in &unverified.texts {
             effects.add(&snapshot.catalog.effects_of(text, Traits::of(text).flags));
         }
-        if !is_valid || unverified.bytes > TEXT_BYTES_MAX {
-            effects.add(&Effects::unknown());
-        } else if !unverified.lacks_object {
+        let is_complete = is_valid && unverified.bytes <= TEXT_BYTES_MAX;
+        if is_complete && !unverified.lacks_object {
             self.new_names(&effects).for_each(|name| self.catalog.note_absent(Arc::clone(name)));
         }
-        Ok(effects)
+        Ok((effects, is_complete))
     }
 
     /// Defers the verification when the connection was lost after the transaction. The next connection must show
@@ -283,8 +287,9 @@ impl SessionEffects {
         worker: &Worker,
         server: &mut Connection,
     ) -> bool {
-        let effects = self.verify(worker, server).await.unwrap_or_default();
-        traits_of(&effects).has(Flags::MAY_SET.with(Flags::MAY_HOLD))
+        self.verify(worker, server).await.is_ok_and(|(effects, is_complete)| {
+            !is_complete || traits_of(&effects).has(Flags::MAY_SET.with(Flags::MAY_HOLD))
+        })
     }
 
     fn select(&mut self, node: NodeId) {

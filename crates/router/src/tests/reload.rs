@@ -77,7 +77,7 @@ async fn reloaded_settings_take_effect_immediately() {
         tokio_postgres::SimpleQueryMessage::Row(row) => row.get("pinned"),
         _ => None,
     });
-    assert_eq!(pins.filter(|pin| *pin == "session pooling").count(), 1);
+    assert_eq!(pins.filter(|pin| *pin == "pg_backend_pid()").count(), 1);
     a.batch_execute("select 1").await.unwrap();
     running.end().await;
 }

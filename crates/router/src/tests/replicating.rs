@@ -80,8 +80,7 @@ async fn a_session_with_a_dedicated_connection_is_routed_to_the_requested_node()
             (Endpoint::Read, "node:1", &one),
             (Endpoint::Read, "node:2", &two),
             (Endpoint::Read, "write", &two),
-            // The session may write, and stays with the primary.
-            (Endpoint::Split, "node:1", &two),
+            (Endpoint::Split, "node:1", &one),
         ] {
             let extra = format!("password='{PASSWORD}' options='-c synapsedb.route={route}{more}'");
             let sql = "select inet_server_port()";

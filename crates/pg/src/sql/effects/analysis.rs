@@ -8,7 +8,9 @@ use serde_json::Value;
 use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
+use crate::sql::lexer::is_any;
 use crate::sql::parse_settings::{self, Change};
+use crate::sql::reads::SYSTEM_COLUMNS;
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
@@ -82,6 +84,9 @@ impl Analysis {
         let mut analysis = Self::with_budget_for(body);
         analysis.routine(body);
         analysis.effects.insert_if(has_clock_literal(body.as_bytes()), E::CachesTime);
+        let mut words = body.split(|it: char| !it.is_alphanumeric() && it != '_');
+        let has_system_column = words.any(|word| is_any(word.as_bytes(), &SYSTEM_COLUMNS));
+        analysis.effects.insert_if(has_system_column, E::Unlogged);
         // Agents of earlier releases send the symbol of a C function as its source.
         let is_symbol = body.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
         if is_symbol && analysis.effects.has(&[E::Unknown]) { Self::default() } else { analysis }

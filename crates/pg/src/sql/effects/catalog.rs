@@ -207,8 +207,9 @@ impl Graph {
         }
         self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
-        effects[read].insert_if(kind == "unlogged", Effect::NodeLocal);
-        effects[read].insert_if(kind == "unlogged", Effect::Unlogged);
+        if matches!(kind.as_str(), "unlogged" | "system column") {
+            effects[read].insert(&[Effect::NodeLocal, Effect::Unlogged]);
+        }
         match (kind.as_str(), code.parse()) {
             ("table" | "unlogged", _) => {
                 self.table_reads.insert(read);

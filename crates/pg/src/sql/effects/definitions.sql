@@ -1,6 +1,7 @@
 -- The definitions from which SynapseDB derives the effects of statements. Each row has a kind, a name and code:
 --   table, unlogged, sequence         a relation; the code of a sequence is its OID
 --   short sequence                    a sequence has fewer than 2^24 values, and does not cycle
+--   system column                     a view reads a system column, whose value differs between nodes
 --   foreign                           a table is stored on another server
 --   stable, volatile                  a function; the code is its schema
 --   routine                           the source of a routine; other languages appear as an unknown command
@@ -66,6 +67,7 @@ from relation
 union all select 'short sequence', relname, '' from relation join pg_sequence on seqrelid = relation.oid
     where relpersistence = 'p' and not seqcycle
         and (case when seqincrement > 0 then seqmax else seqmin end - seqstart::numeric) / seqincrement + 1 < 16777216
+union all select 'system column', name, '' from expression where kind = 'view' and strpos(tree, ':varattno -') > 0
 union all select 'foreign', relname, '' from relation where relkind = 'f'
 -- nextval() with a computed name is described as the use of a sequence that does not exist.
 union all select kind, name, 'insert only "computed sequence"' from expression where tree ~ ':funcid 1574 [^{]*[{](?!CONST)'
@@ -118,6 +120,8 @@ union all select use, name, format('%s only %I%s', verb, relname, case when lock
 union all select kind, prefix || a.relname, format('%s only %I', verb, b.relname)
     from (
         select 'write', inhparent, 'update', inhrelid from pg_inherits
+        union all select 'read', inhparent, 'select from', inhrelid from pg_inherits join pg_class c on c.oid = inhrelid
+            where c.relpersistence = 'u' or c.relhassubclass
         union all select 'write', confrelid,
                 case when 'd' in (confdeltype, confupdtype) then 'insert' else 'update' end, conrelid
             from pg_constraint where contype = 'f' and (confdeltype not in ('a', 'r') or confupdtype not in ('a', 'r'))

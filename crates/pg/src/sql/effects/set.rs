@@ -57,7 +57,7 @@ pub enum Effect {
     AwaitsFlush,
     /// Makes commits wait until other members have applied them.
     AwaitsApply,
-    /// Uses an unlogged table.
+    /// Uses data that no replica has: an unlogged table, or a system column in stored code.
     Unlogged,
     /// Acquires an advisory lock.
     AdvisoryLock,

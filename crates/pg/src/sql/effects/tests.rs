@@ -63,15 +63,29 @@ fn routines_have_the_effects_of_their_statements() {
         ("execute format('table t %s', a)", &[E::Unknown, E::LocksAny, E::NodeLocal]),
         ("execute format('select %I(1)', a)", &[E::Unknown]),
         ("execute 'listen ' || quote_ident(a)", &[E::Holds]),
-        ("execute format('set app.%I = %L', a, b)", &[E::Sets, E::SetsComputed]),
+        ("execute format('set app.%I = %L', a, b)", &[E::Sets, E::SetsComputed, E::ComputesName]),
         (
             "q := 'set app.' || a; execute q",
-            &[E::Unknown, E::Sets, E::SetsComputed, E::LocksAny, E::NodeLocal],
+            &[
+                E::Unknown,
+                E::ComputesCommand,
+                E::Sets,
+                E::SetsComputed,
+                E::ComputesName,
+                E::LocksAny,
+                E::NodeLocal,
+            ],
         ),
-        ("perform set_config('app.' || a, b, true)", &[E::SetsLocally]),
+        ("perform set_config('app.' || a, b, true)", &[E::SetsLocally, E::ComputesName]),
         (
             "perform set_config(a, b, true) from t",
-            &[E::MaySetScope, E::SetsLocally, E::SetsParsing, E::SuppressesWarnings],
+            &[
+                E::MaySetScope,
+                E::ComputesName,
+                E::SetsLocally,
+                E::SetsParsing,
+                E::SuppressesWarnings,
+            ],
         ),
         ("set local client_min_messages = debug1", &[E::SetsLocally]),
         (
@@ -97,7 +111,7 @@ fn routines_have_the_effects_of_their_statements() {
         ("declare c cursor with hold for select 1", &[E::Holds, E::DefersCode]),
         (
             "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
-            &[E::Unknown, E::LocksAny, E::NodeLocal],
+            &[E::Unknown, E::ComputesCommand, E::LocksAny, E::NodeLocal],
         ),
         (
             "execute format('select set_config(%2$L, %1$L, %3$L)', a, 'search_path', 'false')",

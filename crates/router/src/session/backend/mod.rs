@@ -12,7 +12,9 @@ pub(super) mod type_oids;
 
 use std::time::Instant;
 
+use super::context::SessionContext;
 use crate::servers::connection::Connection;
+use crate::wire::messages::Failure;
 
 /// A session's backend between transactions.
 #[derive(Default)]
@@ -25,4 +27,13 @@ pub(crate) struct OwnBackend {
     pub(super) stays_on_primary: bool,
     /// The start of the backend whose OIDs the proof has recorded.
     pub(super) oids_noted: Option<Instant>,
+}
+
+/// Ends a session during a request, because the client would notice that its backend was replaced.
+fn termination(context: &SessionContext, why: &str) -> Failure {
+    let (sqlstate, hint) = match context.entry.may_commit.get() {
+        true => ("08007", "Connect again. The request may have taken effect."),
+        false => ("57P01", "Connect again."),
+    };
+    Failure::new(sqlstate, format!("terminating connection because {why}"), hint)
 }

@@ -10,6 +10,7 @@ use crate::servers::connection::{self, Connection, QueryError};
 use crate::servers::dial::Address;
 use crate::servers::session_state;
 use crate::session::context::SessionContext;
+use crate::session::routing::router_settings::raise;
 use crate::session::settings::ClientSettings;
 use crate::session::statements::shared::Statement;
 use crate::session::statements::signature::Signature;
@@ -18,6 +19,10 @@ use crate::wire::messages::put_message;
 
 /// Statements are prepared in requests of about this size, which fit into the socket's buffer.
 const REQUEST_BYTES: usize = 16 << 10;
+/// The approximate size of the messages for one statement, without its text.
+const STATEMENT_BYTES: usize = 100;
+pub(super) const LOST: &str =
+    "the prepared statement is invalid, or has another result type, on the session's new backend";
 
 /// Why a new backend cannot take the place of the former one.
 #[derive(Debug, thiserror::Error)]
@@ -32,8 +37,6 @@ enum Mismatch {
         "routines that can change the state of a session have been created, changed or dropped"
     )]
     Routines,
-    #[error("the result type of prepared statement \"{0}\" has changed")]
-    ResultType(String),
 }
 
 /// Opens the backend.
@@ -87,44 +90,67 @@ async fn restore(
     let interner = &context.worker.servers.settings;
     session_state::restore(server, settings.wanted(), false, interner).await?;
     server.create_placeholders(&settings.placeholders.names).await?;
-    let (mut request, mut batch) = (Vec::new(), Vec::new());
+    let (mut batch, mut bytes) = (Vec::new(), 0);
     for (name, statement) in statements.named.iter() {
-        let body = statement.typed_body(&context.account);
-        let body = body.as_deref().unwrap_or(&statement.body);
-        if request.len() + body.len() > REQUEST_BYTES {
-            prepare(context, server, &mut request, &mut batch).await?;
+        if bytes + statement.body.len() > REQUEST_BYTES {
+            prepare_or_substitute(context, server, &std::mem::take(&mut batch)).await?;
+            bytes = 0;
         }
-        put_message(&mut request, b'P', &[name, b"\0", body]);
-        if statement.signature(&context.account).is_some() {
-            put_message(&mut request, b'D', &[b"S", name, b"\0"]);
-            batch.push((&**name, &**statement));
-        }
+        batch.push((&**name, &**statement));
+        bytes += statement.body.len() + STATEMENT_BYTES;
     }
-    prepare(context, server, &mut request, &mut batch).await
+    Ok(prepare_or_substitute(context, server, &batch).await?)
 }
 
-/// Sends and clears a request, and compares the descriptions of the statements in `batch` with their original ones.
+/// Prepares named statements. On a server, one whose tables have changed fails only when it is used, so it must not end
+/// the session here. A substitute occupies its name.
+async fn prepare_or_substitute(
+    context: &SessionContext,
+    server: &mut Connection,
+    batch: &[(&[u8], &Statement)],
+) -> Result<(), QueryError> {
+    let are_prepared = batch.is_empty() || prepare(context, server, batch).await?;
+    for entry @ (name, statement) in batch {
+        let is_lost = !are_prepared && !prepare(context, server, &[*entry]).await?;
+        statement.is_lost.set(is_lost);
+        if is_lost {
+            let (mut request, substitute) =
+                (Vec::new(), raise("0A000", LOST, "", "Prepare it again."));
+            put_message(&mut request, b'C', &[b"S", name, b"\0"]);
+            put_message(&mut request, b'P', &[name, b"\0", substitute.as_bytes(), b"\0\0\0"]);
+            put_message(&mut request, b'S', &[]);
+            server.request_observing(&request, |_, _| {}).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the server has accepted all statements, with their original result types.
 async fn prepare(
     context: &SessionContext,
     server: &mut Connection,
-    request: &mut Vec<u8>,
-    batch: &mut Vec<(&[u8], &Statement)>,
-) -> Result<(), Mismatch> {
-    if request.is_empty() {
-        return Ok(());
+    batch: &[(&[u8], &Statement)],
+) -> Result<bool, QueryError> {
+    let (mut request, mut originals) = (Vec::new(), Vec::new());
+    for (name, statement) in batch {
+        let body = statement.typed_body(&context.account);
+        put_message(&mut request, b'C', &[b"S", name, b"\0"]);
+        put_message(&mut request, b'P', &[name, b"\0", body.as_deref().unwrap_or(&statement.body)]);
+        if let Some(signature) = statement.signature(&context.account) {
+            put_message(&mut request, b'D', &[b"S", name, b"\0"]);
+            originals.push(signature);
+        }
     }
-    put_message(request, b'S', &[]);
+    put_message(&mut request, b'S', &[]);
     let (data, mut signatures) = (revalidation::data_identity(context, server), Vec::new());
     let observe = |tag, body: &[u8]| {
         if matches!(tag, b'T' | b'n') {
             signatures.push(Signature::new(&[], body, data.as_deref()));
         }
     };
-    server.request_observing(&std::mem::take(request), observe).await?;
-    for ((name, statement), actual) in batch.drain(..).zip(signatures) {
-        if statement.signature(&context.account).is_some_and(|it| !it.has_result_type_of(&actual)) {
-            return Err(Mismatch::ResultType(String::from_utf8_lossy(name).into_owned()));
-        }
+    match server.request_observing(&request, observe).await {
+        Ok(_) => Ok(originals.iter().zip(&signatures).all(|(it, new)| it.has_result_type_of(new))),
+        Err(QueryError::Refused(_)) => Ok(false),
+        Err(broken) => Err(broken),
     }
-    Ok(())
 }

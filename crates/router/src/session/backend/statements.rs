@@ -5,9 +5,10 @@ use std::rc::Rc;
 use synapsedb_pg::sql::prepared_names::{Command, Reference};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::{proof, type_oids};
+use super::{proof, restoration, type_oids};
 use crate::servers::pending_responses::PendingResponses;
 use crate::session::routing::router_settings;
+use crate::session::statements::shared::Statement;
 use crate::session::statements::{self, revalidation};
 use crate::session::upstream::{Forwarder, Step};
 use crate::wire::messages::{Failure, HEADER_BYTES, put_message};
@@ -40,6 +41,18 @@ impl Forwarder<'_, '_> {
         }
         let data = || revalidation::data_identity(self.context, self.server).unwrap_or_default();
         type_oids::admit(self.context, self.client, &mut self.settings.proof, data)
+    }
+
+    /// Checks a statement that the client is about to bind or describe. Few drivers would prepare it again after an
+    /// error, but every pool replaces a closed connection.
+    ///
+    /// # Errors
+    /// The session must end.
+    pub(crate) fn admit_statement(&self, statement: &Statement) -> Result<(), Failure> {
+        match statement.is_lost.get() {
+            true => Err(super::termination(self.context, restoration::LOST)),
+            false => Ok(()),
+        }
     }
 
     /// Forwards the Parse of a named statement. `rest` is the body after the name.

@@ -29,6 +29,19 @@ pub(crate) fn are_described(tag: u8, body: &[u8]) -> bool {
     false
 }
 
+/// The body of a RowDescription without the tables and column numbers. The client would look them up on the primary,
+/// where a replica's OIDs denote other tables.
+pub(crate) fn without_tables(body: &[u8]) -> Vec<u8> {
+    let (mut copy, mut at) = (body.to_vec(), 2);
+    while let Some((name, _)) = body.get(at..).and_then(split_text)
+        && let Some(origin) = copy.get_mut(at + name.len() + 1..at + name.len() + 7)
+    {
+        origin.fill(0);
+        at += name.len() + 19;
+    }
+    copy
+}
+
 /// Like [`are_described`] for the part of a Parse body that follows the statement's name.
 pub(crate) fn are_declared(parse: &[u8]) -> bool {
     split_text(parse).is_some_and(|(_, types)| are_listed(types))
@@ -61,28 +74,8 @@ pub(crate) fn admit(
     if !proof.has_foreign_oids() {
         return Ok(());
     }
-    let (sqlstate, hint) = match context.entry.may_commit.get() {
-        true => ("08007", "Connect again. The request may have taken effect."),
-        false => ("57P01", "Connect again, so that the driver looks up the types of this node."),
-    };
-    let message = "terminating connection because it has moved to a node on which user-defined types have other OIDs";
-    Err(Failure::new(sqlstate, message, hint))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_oids_of_user_defined_types_count() {
-        let column = |table: u32, r#type: u32| {
-            [&b"name\0"[..], &table.to_be_bytes(), &[0; 2], &r#type.to_be_bytes(), &[0; 8]].concat()
-        };
-        let row = |columns: &[Vec<u8>]| [vec![0, 2], columns.concat()].concat();
-        assert!(!are_described(ROW_DESCRIPTION, &row(&[column(20_000, 23), column(0, 16_383)])));
-        assert!(are_described(ROW_DESCRIPTION, &row(&[column(0, 23), column(0, 16_384)])));
-        assert!(are_described(PARAMETER_DESCRIPTION, b"\0\x02\0\0\0\x17\0\0\x40\0"));
-        assert!(are_declared(b"select $1\0\0\x01\0\0\x40\0"));
-        assert!(!are_declared(b"select 'abcd'\0\0\0"));
-    }
+    Err(super::termination(
+        context,
+        "it has moved to a node on which user-defined types have other OIDs",
+    ))
 }

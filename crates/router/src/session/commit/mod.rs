@@ -108,6 +108,11 @@ impl CommitState {
         (self.confirmation, self.needs_replay) = Default::default();
     }
 
+    /// The server has reported the settings, so the effects of earlier statements on them no longer matter.
+    pub(super) fn settings_inspected(&mut self) {
+        self.confirmation = Confirmation::default();
+    }
+
     pub(super) fn connection_closed(&mut self) {
         self.confirmation.responded(b'I');
         (self.marking, self.wrapper, self.warnings, self.scope) = Default::default();

@@ -74,6 +74,9 @@ impl Session {
     /// # Errors
     /// No node is available, the client has canceled the wait, or the session must end.
     pub(super) async fn check_out_own(&mut self) -> Result<Checkout, Failure> {
+        if std::mem::take(&mut self.routing.is_rerun_canceled) {
+            return Err(canceled());
+        }
         let mut is_awaited = false;
         loop {
             if let Some(node) = self.idle_node()

@@ -95,15 +95,23 @@ impl Session {
 
     /// Records the effects of the statements for which the catalog may have been outdated.
     async fn verify_effects(&mut self, server: &mut Connection) {
-        let Ok(found) = self.settings.effects.verify(&self.context.worker, server).await else {
+        let Ok((mut found, is_complete)) =
+            self.settings.effects.verify(&self.context.worker, server).await
+        else {
             // The inspection handles the lost connection.
             self.sequences.note_effects(&Effects::unknown());
             return self.settings.add_traits(Flags::MAY_SET.with(Flags::SETS_UNNAMED));
         };
-        self.settings.add_traits(effects::traits_of(&found));
-        self.settings.custom.note_effects(&found, false);
-        self.settings.placeholders.note_effects(&self.context, server, &found);
+        self.settings.custom.note_code(&self.context, &found);
         leftover::note_effects(server, &found);
+        if !is_complete {
+            // After DDL, this applies to all concurrent writers, so it must not pin them.
+            found.add(&Effects::unknown());
+            leftover::note_unverified(server, &self.settings.effects);
+        }
+        self.settings.add_traits(effects::traits_of(&found));
+        self.settings.custom.note_effects(&found);
+        self.settings.placeholders.note_effects(&self.context, server, &found);
         self.sequences.note_effects(&found);
     }
 
@@ -118,6 +126,7 @@ impl Session {
         let scope_of = if found.is_ok() { ScopeState::of } else { ScopeState::unknown };
         match found {
             Ok(found) => {
+                self.commit.settings_inspected();
                 self.settings.reported.report_set(
                     &self.context.worker,
                     &checkout.server,

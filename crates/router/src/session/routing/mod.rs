@@ -33,6 +33,8 @@ pub(crate) struct Routing {
     pub(super) is_fresh: bool,
     /// That transaction has sent a request, so the node must be checked again before the next one.
     pub(super) must_refresh: bool,
+    /// The read that must run again on the primary has been canceled on its replica.
+    pub(super) is_rerun_canceled: bool,
     /// A write was acknowledged whose LSN is not known yet.
     has_written: bool,
     /// The value of `synapsedb.report_token`.

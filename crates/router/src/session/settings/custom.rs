@@ -9,6 +9,7 @@ use synapsedb_pg::sql::set_targets::{self, Target};
 use synapsedb_pg::sql::traits::{Flags, contains};
 use synapsedb_pg::sql::{commits, effects, session_scope};
 
+use crate::session::context::SessionContext;
 use crate::session::shards::bind::Parameters;
 
 /// The maximum number of names that are taken from the statements of one client.
@@ -132,12 +133,24 @@ impl CustomSettings {
         self.has_setter |= traits.has(Flags::MAY_SET);
     }
 
-    /// Records the settings that a statement changes indirectly. If the effects are provisional, the statement will be
-    /// examined again.
-    pub(crate) fn note_effects(&mut self, effects: &Effects, is_provisional: bool) {
+    /// Records code whose effects are certain to be these, and pins the session if they are unknown. A pinned session
+    /// cannot move to the owners of shards, so with distributed tables, dynamic SQL pins it only if no part is known.
+    pub(crate) fn note_code(&mut self, context: &SessionContext, effects: &Effects) {
+        self.has_run_unknown |= effects.has(&[Effect::Unknown])
+            && (effects.has(&[Effect::ComputesCommand, Effect::RunsForeignCode])
+                || !context.cluster().is_distributed(&context.account.database));
+    }
+
+    /// Records a statement whose text the router cannot interpret.
+    pub(crate) fn note_unreadable(&mut self) {
+        self.has_run_unknown = true;
+        self.note_effects(&Effects::unknown());
+    }
+
+    /// Records the settings that a statement changes indirectly.
+    pub(crate) fn note_effects(&mut self, effects: &Effects) {
         self.has_computed |= effects.has(&[Effect::SetsComputed]);
         self.has_unlisted |= effects.has(&[Effect::HoldsUnlisted]);
-        self.has_run_unknown |= effects.has(&[Effect::Unknown]) && !is_provisional;
         self.has_unknown |= effects.has(&[Effect::SetsComputed, Effect::Unknown]);
         self.has_general |= self.has_unknown || effects.has(&[Effect::Sets]);
         self.has_setter |= changes_settings(effects);

@@ -7,7 +7,7 @@ use synapsedb_pg::sql::{session_scope, signals};
 
 use crate::servers::connection::Connection;
 use crate::servers::isolation::Leftover;
-use crate::session::effects::Examination;
+use crate::session::effects::{Examination, SessionEffects};
 
 /// The traits that do not indicate session state. The commands behind [`Flags::UTILITY`] are checked separately.
 const STATELESS: Flags = Flags::WRITES
@@ -62,6 +62,12 @@ pub(crate) fn note_effects(server: &mut Connection, effects: &Effects) {
     } else {
         Leftover::Resettable
     });
+}
+
+/// Records statements that may have reached any stored code.
+pub(crate) fn note_unverified(server: &mut Connection, session: &SessionEffects) {
+    let is_permanent = session.may_exist(PERMANENT);
+    server.usage.note(if is_permanent { Leftover::Permanent } else { Leftover::Resettable });
 }
 
 /// Whether a statement may change the settings or the temporary objects on which cached plans depend.

@@ -459,7 +459,7 @@ mod tests {
         assert!(!at(&["/* synapsedb.route=read */ SELECT 1"], session).unwrap().0);
         assert!(at(&["SELECT 1", "/* synapsedb.route=read */ SELECT 1"], session).unwrap().0);
         let wrong = at(&["/* synapsedb.route=fast */ SELECT 1"], session).unwrap_err().to_string();
-        assert!(wrong.contains("read, write, primary or \"node N\""), "{wrong}");
+        assert!(wrong.contains("read, write, primary, any or \"node N\""), "{wrong}");
     }
 
     #[test]

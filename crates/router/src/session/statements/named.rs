@@ -127,6 +127,7 @@ impl ClientStatements {
                 later.before = before;
                 continue;
             }
+            self.changed_in.remove(&name);
             let was = match before {
                 Some(before) => self.known.insert(name.clone(), before),
                 None => self.known.remove(&name),

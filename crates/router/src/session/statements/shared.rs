@@ -43,6 +43,8 @@ pub(crate) struct Statement {
     pub(crate) classification: RefCell<Option<(u64, Rc<Classification>)>>,
     /// The statement's plan no longer matches the schema, so preparing the text again creates a new statement.
     pub(crate) stale: Cell<bool>,
+    /// The session's current backend has a substitute, because the statement failed there or had another result type.
+    pub(crate) is_lost: Cell<bool>,
     /// Only clients that prepare the text in this version of the schema share it, because its result type is fixed.
     schema_version: u64,
     /// The statement's types when it was first prepared, which depend on the database and the role.
@@ -183,6 +185,7 @@ impl Statements {
             traits,
             classification: RefCell::default(),
             stale: Cell::new(false),
+            is_lost: Cell::new(false),
             signatures: RefCell::default(),
             schema_version: self.schema.relations(),
         })

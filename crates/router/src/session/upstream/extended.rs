@@ -140,6 +140,7 @@ impl Forwarder<'_, '_> {
             self.refuse_our_names(name)?;
             return Ok(self.pass(length));
         };
+        self.admit_statement(&statement)?;
         let shape = prepared_shape(statement.traits, || statements::text(&statement.body));
         if !self.mark_bind(portal, statement.traits, shape) {
             return Ok(self.wait());
@@ -260,7 +261,7 @@ impl Forwarder<'_, '_> {
                 self.note_close(name);
                 self.pass(length)
             }
-            (true, false) => self.pass(length),
+            (true, false) => self.admit_statement(&statement).map(|()| self.pass(length))?,
             (false, true) => self.close_pooled(name, &statement, length),
             (false, false) => self.describe_pooled(name, statement, length),
         })

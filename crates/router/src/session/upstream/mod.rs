@@ -309,7 +309,7 @@ impl<'a> Forwarder<'a, '_> {
 
     /// Records a statement whose text the router cannot interpret.
     fn note_unreadable(&mut self) {
-        self.settings.custom.note_effects(&Effects::unknown(), false);
+        self.settings.custom.note_unreadable();
         leftover::note_effects(self.server, &Effects::unknown());
         self.settings.add_traits(ANYTHING);
     }
@@ -438,7 +438,10 @@ impl<'a> Forwarder<'a, '_> {
             if current.effects.has(&[Effect::SetsLiterals]) {
                 parse_state.note_literal_change();
             }
-            custom.note_effects(&current.effects, current.is_provisional);
+            if !current.is_provisional {
+                custom.note_code(self.context, &current.effects);
+            }
+            custom.note_effects(&current.effects);
             self.commit.note_effects(&current.effects);
         }
         if self.context.has_own_backend() {
