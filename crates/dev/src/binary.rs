@@ -81,7 +81,7 @@ impl Binary {
     }
 
     /// Lays out clusters with the built-in routing settings, as users get them. Otherwise sessions are pooled by
-    /// transaction and the read endpoint writes on every node, so that tests cover pooling and multi-master replication.
+    /// transaction and the read endpoint writes on every node, so that tests cover pooling and multi-master writes.
     #[must_use]
     pub fn with_default_routing(self) -> Self {
         Self { default_routing: true, ..self }

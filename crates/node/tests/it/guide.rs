@@ -148,7 +148,7 @@ async fn rolled_back_rows_are_not_replicated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_twelve_checks_of_the_guide_pass() {
-    let cluster = crate::cluster(3).await;
+    let cluster = crate::binary().with_default_routing().cluster(3).await;
     let base = (cluster.read_endpoint().port - 1).to_string();
     let checks = synapsedb_dev::binary::root().join("tests/integration/test_full_system.py");
     let mut python = std::process::Command::new("python3");

@@ -19,7 +19,7 @@ enum PendingResponse {
     Description(StatementId),
     /// ParseComplete or CloseComplete of a statement that exists only for one response.
     Answer,
-    /// ParseComplete of a statement on the client's own backend, or of a substitute for one that the server already has.
+    /// ParseComplete of a statement on the client's own backend, or of a substitute for one that the server has.
     Named,
     /// The error of a Parse with a duplicate name.
     Taken,

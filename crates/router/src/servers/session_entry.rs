@@ -100,7 +100,8 @@ pub(crate) const LOOK: &str = "Connect again. A transaction in progress was roll
      sent: in that case, check whether it took effect.";
 
 /// The advice for a client whose session ends while none of its requests can commit.
-pub(crate) const NO_EFFECT: &str = "Connect again. An open transaction was rolled back, and no request without a response has taken effect.";
+pub(crate) const NO_EFFECT: &str = "Connect again. An open transaction was rolled back, \
+    and no request without a response has taken effect.";
 
 /// A client's current activity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]

@@ -117,17 +117,10 @@ impl ResponseForwarder<'_> {
                 refusal = self.admit_types(server, tag, body).err();
                 if refusal.is_some() {
                     break;
-                } else if tag == ROW_DESCRIPTION && !is_dropped && self.client.pacing.is_guess() {
-                    splice.drop(at, at + whole);
-                    messages::put_message(
-                        splice.output(),
-                        tag,
-                        &[&type_oids::without_tables(body)],
-                    );
-                    self.commit.requests.note_response(tag);
-                    at += whole;
-                    continue;
                 }
+                self.pass_description(&mut splice, at, (tag, body), is_dropped);
+                at += whole;
+                continue;
             }
             if !is_awaited && (whole > EXAMINED_BYTES_MAX || !is_examined(tag) && !is_own) {
                 let here = whole.min(data.len() - at);
@@ -149,21 +142,44 @@ impl ResponseForwarder<'_> {
                 self.precede_ready(&mut splice, at);
             }
             let action = self.respond(server, tag, &message[HEADER_BYTES..], is_dropped);
-            match (action, self.commit.wrapper.withholds(tag)) {
-                (Action::Pass, None) => {}
-                (Action::Drop, _) => splice.drop(at, at + whole),
-                (Action::Pass, Some(withheld)) => {
-                    splice.drop(at, at + whole);
-                    withheld.put_slice(message);
-                }
-                (Action::Replace(other), withheld) => {
-                    splice.drop(at, at + whole);
-                    withheld.unwrap_or(splice.output()).put_slice(&other);
-                }
-            }
+            self.carry_out(action, &mut splice, at, message);
             at += whole;
         }
         Ok(Output { onward: splice.finish(at), used: at, refusal })
+    }
+
+    /// Applies an action to the message at `at`.
+    fn carry_out(&mut self, action: Action, splice: &mut Splice<'_>, at: usize, message: &[u8]) {
+        let end = at + message.len();
+        match (action, self.commit.wrapper.withholds(message[0])) {
+            (Action::Pass, None) => {}
+            (Action::Drop, _) => splice.drop(at, end),
+            (Action::Pass, Some(withheld)) => {
+                splice.drop(at, end);
+                withheld.put_slice(message);
+            }
+            (Action::Replace(other), withheld) => {
+                splice.drop(at, end);
+                withheld.unwrap_or(splice.output()).put_slice(&other);
+            }
+        }
+    }
+
+    /// Forwards the RowDescription or ParameterDescription at `at` from the session's own backend.
+    fn pass_description(
+        &mut self,
+        splice: &mut Splice<'_>,
+        at: usize,
+        (tag, body): (u8, &[u8]),
+        is_dropped: bool,
+    ) {
+        if is_dropped {
+            splice.drop(at, at + HEADER_BYTES + body.len());
+        } else if tag == ROW_DESCRIPTION && self.client.pacing.is_guess() {
+            splice.drop(at, at + HEADER_BYTES + body.len());
+            messages::put_message(splice.output(), tag, &[&type_oids::without_tables(body)]);
+        }
+        self.commit.requests.note_response(tag);
     }
 
     /// Checks the types in a description that the client is about to receive from its own backend.
@@ -248,31 +264,8 @@ impl ResponseForwarder<'_> {
                 }
             }
             backend::ERROR_RESPONSE => self.error(server, body),
-            backend::PARAMETER_STATUS => {
-                backend::parameter_status(body).map_or(Action::Pass, |(name, value)| {
-                    if LITERALS.contains(&name) {
-                        // The statement may have computed the parameter's name.
-                        self.settings.parse_state.note_literal_change();
-                    }
-                    if READ_AT_PARSE.contains(&name)
-                        && self.context.has_own_backend()
-                        && !self.statements.named.is_empty()
-                    {
-                        let why =
-                            "statements that were prepared with another encoding or string syntax";
-                        self.settings.proof.refute(self.context, why);
-                    }
-                    server.reported =
-                        self.context.worker.servers.settings.with(&server.reported, name, value);
-                    self.settings.reported.update(
-                        &self.context.worker,
-                        &self.context.baseline,
-                        server,
-                        name,
-                        value,
-                    )
-                })
-            }
+            backend::PARAMETER_STATUS => backend::parameter_status(body)
+                .map_or(Action::Pass, |(name, value)| self.parameter_changed(server, name, value)),
             // A listening client keeps its connection. For any other client, this is a leftover of a previous client.
             backend::NOTIFICATION_RESPONSE if !self.may_listen() => Action::Drop,
             backend::NOTIFICATION_RESPONSE
@@ -289,6 +282,23 @@ impl ResponseForwarder<'_> {
             }
             _ => Action::Pass,
         }
+    }
+
+    fn parameter_changed(&mut self, server: &mut Connection, name: &str, value: &str) -> Action {
+        let context = self.context;
+        if LITERALS.contains(&name) {
+            // The statement may have computed the parameter's name.
+            self.settings.parse_state.note_literal_change();
+        }
+        if READ_AT_PARSE.contains(&name)
+            && context.has_own_backend()
+            && !self.statements.named.is_empty()
+        {
+            let why = "statements that were prepared with another encoding or string syntax";
+            self.settings.proof.refute(context, why);
+        }
+        server.reported = context.worker.servers.settings.with(&server.reported, name, value);
+        self.settings.reported.update(&context.worker, &context.baseline, server, name, value)
     }
 
     /// `body` is empty for an error that is too long to be examined, which changes the server's state like any other.

@@ -90,7 +90,8 @@ async fn state_other_than_tables_and_parameters_pins_the_session() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_code_pins_the_session() {
     let cluster = crate::shared().await;
-    let objects = "create function load(id int) returns text return set_config('app.' || 'tenant' || id, 'north', false);
+    let objects = "create function load(id int) returns text
+            return set_config('app.tenant' || id, 'north', false);
         create function log_in(hook text) returns void language plpgsql
             as $$ begin execute format('select hooks.%I(1)', hook); end $$";
     create(&cluster, "hooks", objects).await;

@@ -106,9 +106,18 @@ fn routines_have_the_effects_of_their_statements() {
             "set local synapsedb.commit_scope = 'all'; commit",
             &[E::SetsScope, E::Commits, E::SetsLocally],
         ),
-        ("create temp table a () on commit drop", &[E::Writes, E::CreatesTemporary]),
+    ] {
+        assert_eq!(Analysis::of_routine(body).effects, Effects::of(expected), "{body}");
+    }
+}
+
+#[test]
+fn routines_have_the_effects_of_their_objects_and_command_strings() {
+    for (body, expected) in [
+        ("create temp table a () on commit drop", &[E::Writes, E::CreatesTemporary][..]),
         ("select 1 into temp a", &[E::Writes, E::Holds, E::CreatesTemporary]),
         ("declare c cursor with hold for select 1", &[E::Holds, E::DefersCode]),
+        ("select xmin from t", &[E::Unlogged]),
         (
             "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
             &[E::Unknown, E::ComputesCommand, E::LocksAny, E::NodeLocal],

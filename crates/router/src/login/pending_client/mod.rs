@@ -215,13 +215,8 @@ impl PendingClient {
         // These checks come last, so that the client normally receives the server's own error.
         permission::check_privileges(startup, role)?;
         revocation::check_current(&account, &lookup)?;
-        Ok(AdmittedClient::Client(Box::new(NewClient {
-            account,
-            baseline,
-            greeting,
-            settings,
-            slot,
-        })))
+        let client = NewClient { account, baseline, greeting, settings, slot };
+        Ok(AdmittedClient::Client(Box::new(client)))
     }
 
     /// Checks the client's encryption, address, certificate and password.

@@ -1,8 +1,8 @@
 //! The state of a session that has its own backend, which is the default.
 //!
-//! The backend serves one client and ends with it, so the client's messages pass unchanged. The router only records what
-//! it needs to replace the backend after a failover, a switchover or a handover. It does so only while it can prove that
-//! the new backend is equivalent (`proof`); any other session is *pinned*, and ends with its backend.
+//! The backend serves one client and ends with it, so the client's messages pass unchanged. The router only records
+//! what it needs to replace the backend after a failover, a switchover or a handover. It does so only while it can
+//! prove that the new backend is equivalent (`proof`); any other session is *pinned*, and ends with its backend.
 //! `lifecycle::own_backend` routes the transactions of such a session.
 
 pub(super) mod proof;

@@ -170,24 +170,7 @@ impl Session {
                 self.close_checkout(checkout);
                 return None;
             }
-            // The unknown state must stay with this client.
-            Err(error) => {
-                tracing::debug!(
-                    pid = self.context.entry.client.pid,
-                    "could not determine the session state: {error}"
-                );
-                self.context.entry.pin.set(Some(UNKNOWN_STATE));
-                if self.context.has_own_backend() {
-                    // The next checkout would take the commit scope from the outdated settings.
-                    self.commit.suspect_scope();
-                    self.settings.proof.refute(&self.context, UNKNOWN_STATE);
-                }
-                listen::note_unknown_channels(
-                    &self.context,
-                    checkout.server.node(),
-                    &error.to_string(),
-                );
-            }
+            Err(error) => self.pin_for_unknown_state(&checkout.server, &error),
         }
         if self.context.entry.keeps_checkout() {
             self.resume_pinned(&mut checkout.server).await;
@@ -197,6 +180,21 @@ impl Session {
             }
         }
         Some(checkout)
+    }
+
+    /// Keeps the connection with this client, because the server has not reported its state.
+    fn pin_for_unknown_state(&mut self, server: &Connection, error: &QueryError) {
+        tracing::debug!(
+            pid = self.context.entry.client.pid,
+            "could not determine the session state: {error}"
+        );
+        self.context.entry.pin.set(Some(UNKNOWN_STATE));
+        if self.context.has_own_backend() {
+            // The next checkout would take the commit scope from the outdated settings.
+            self.commit.suspect_scope();
+            self.settings.proof.refute(&self.context, UNKNOWN_STATE);
+        }
+        listen::note_unknown_channels(&self.context, server.node(), &error.to_string());
     }
 
     /// Prepares a connection that stays with the client for its next transaction.

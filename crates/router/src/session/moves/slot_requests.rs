@@ -89,7 +89,7 @@ impl Forwarder<'_, '_> {
             "0A000",
             &format!("cannot use replication slots here, because they are on node {node}"),
             "The transaction or session cannot move to that node. The statement was not executed.",
-            "Run the statement first in its transaction, in a session that is not pinned, or connect to that node's server.",
+            "Run the statement first in its transaction, in an unpinned session, or connect to that node's server.",
         ))
     }
 
