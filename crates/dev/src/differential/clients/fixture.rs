@@ -120,7 +120,7 @@ impl Fixture {
         let cluster =
             self.temporary.as_ref().context("a switchover requires a temporary cluster")?;
         let data = cluster.data().to_string_lossy();
-        cluster.binary().output(&["switchover", "--data", &data]).map(drop)
+        cluster.binary().output(&["switchover", "--force", "--data", &data]).map(drop)
     }
 
     /// Opens a superuser's session at the write endpoint that sees the commits of all nodes.

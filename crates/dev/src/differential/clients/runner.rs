@@ -178,6 +178,9 @@ impl<'a> Runner<'a> {
                 ended.push(*number);
             } else {
                 self.comparison.check(*number, &expected, &actual?)?;
+                // On a new backend, currval() fails until the next nextval().
+                let discard = [Message::Query("discard sequences".to_owned())];
+                send(&mut client.direct, &discard, None).await?;
             }
         }
         let mut own_locks = Vec::new();

@@ -99,7 +99,11 @@ impl Session {
                 found = Box::pin(self.await_backend()) => {
                     found?;
                     // The backend may have ended during the wait.
-                    std::future::poll_fn(|cx| Poll::Ready(self.watch_backend(cx))).await;
+                    let watch = |cx: &mut Context<'_>| {
+                        self.watch_backend(cx);
+                        Poll::Ready(())
+                    };
+                    std::future::poll_fn(watch).await;
                     is_awaited = true;
                     continue;
                 }
