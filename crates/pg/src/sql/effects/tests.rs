@@ -99,7 +99,7 @@ fn routines_have_the_effects_of_their_statements() {
         ),
         (
             "execute unknown('GD[1] = a')",
-            &[E::Unknown, E::RunsForeignCode, E::LocksAny, E::NodeLocal],
+            &[E::Unknown, E::ComputesCommand, E::RunsForeignCode, E::LocksAny, E::NodeLocal],
         ),
         ("select set_config(name, '', false) from pg_settings", &[E::Sets]),
         (
