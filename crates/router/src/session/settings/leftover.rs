@@ -45,9 +45,12 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], statement: &E
     } else if !is_stateless {
         server.usage.note(Leftover::Resettable);
     }
-    let code_reads_id =
-        statement.effects.has(&[Effect::ReadsProcessId]) && !signals::mentions_process_id(text);
-    if code_reads_id || signals::exposes_process_id(text) {
+    let may_reveal_id = match signals::mentions_process_id(text) {
+        // In a write, what looks like a comparison can be an assignment.
+        true => statement.traits.has(Flags::WRITES) || signals::exposes_process_id(text),
+        false => statement.effects.has(&[Effect::ReadsProcessId]),
+    };
+    if may_reveal_id {
         // A later `pg_terminate_backend` or `pg_cancel_backend` with that ID must not affect another client.
         server.usage.note(Leftover::Permanent);
     }
