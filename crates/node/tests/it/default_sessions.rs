@@ -88,8 +88,18 @@ async fn a_switchover_restores_proven_sessions_and_ends_all_others() {
     ] {
         pinned.push((after(&endpoint, sql).await, reason));
     }
+    let mut reinterpreted = Vec::new();
+    for change in ["set timezone = 'Asia/Tokyo'", "set client_encoding = 'LATIN1'"] {
+        let session = endpoint.session().await;
+        let statement = session.prepare("select timestamptz '1970-01-02'").await.unwrap();
+        session.rows(change).await.unwrap();
+        reinterpreted.push((session, statement));
+    }
 
     make_primary(&cluster, 2).await;
+    for (session, statement) in &reinterpreted {
+        session.query_one(statement, &[]).await.unwrap_err();
+    }
     assert_eq!(value(&session, NODE).await, "2");
     assert_eq!(value(&session, "show timezone").await, "Asia/Tokyo");
     assert_eq!(value(&session, "show app.tenant").await, "north");

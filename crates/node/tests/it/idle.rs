@@ -38,7 +38,7 @@ async fn polling_stops_when_idle_and_resumes_at_any_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_main_database_keeps_its_pool_without_clients() {
     let cluster = cluster(1).await;
-    let pid = "select pid from pg_stat_activity where pid = pg_backend_pid()";
+    let pid = "select pid from pg_stat_activity where xact_start = now()";
     let main = cluster.write_endpoint().value(pid).await;
     let other = cluster.write_endpoint().in_database("postgres").value(pid).await;
     let open = format!("select pid from pg_stat_activity where pid in ({main}, {other})");

@@ -16,7 +16,9 @@ use crate::{NOTICED, binary};
 /// Clients that set this parameter share connections with others only if the database has a default for it.
 const TENANT: &str = "select coalesce(current_setting('app.tenant', true), '')";
 /// Unlike a plain call, this does not reserve the connection for the client.
-const PID: &str = "select pid from pg_stat_activity where pid = pg_backend_pid()";
+/// Finds the backend's process ID by its lock on an unused catalog, because `pg_backend_pid()` reserves the connection.
+const PID: &str = "select pid from pg_locks join pg_database d on d.oid = database
+    where datname = current_database() and relation = 'pg_ts_template'::regclass and exists (table pg_ts_template)";
 /// A part of the statement that resets a connection.
 const RESET: &str = "set session authorization default";
 

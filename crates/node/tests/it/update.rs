@@ -116,7 +116,16 @@ async fn servers_restart_transparently_a_bad_agent_is_rolled_back_and_a_frozen_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_keep_their_sessions_while_all_agents_are_replaced() {
-    let supervised = Supervised::start(|_| {}).await;
+    check_sessions_during_updates("transaction").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_with_their_own_backends_keep_their_sessions_too() {
+    check_sessions_during_updates("auto").await;
+}
+
+async fn check_sessions_during_updates(pool_mode: &str) {
+    let supervised = Supervised::start(|node| node.configure("router.pool_mode", pool_mode)).await;
     let cluster = &supervised.cluster;
     let agents =
         || cluster.nodes().iter().map(|node| holder(&node.folder().join("agent.pid")).unwrap());

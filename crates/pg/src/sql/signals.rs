@@ -3,9 +3,8 @@
 
 use std::ops::Range;
 
+use super::effects;
 use super::lexer::{Kind, Lexer, is_any};
-use super::tokens::Tokens;
-use super::{commits, effects};
 
 const SUFFIX: &[u8] = b"_backend";
 
@@ -26,26 +25,9 @@ pub fn process_ids(text: &[u8]) -> Vec<Range<usize>> {
     found
 }
 
-/// Whether a query string calls `pg_backend_pid` other than as the operand of a comparison.
-pub fn exposes_process_id(text: &[u8]) -> bool {
-    has_suffix(text) && commits::texts(text).any(|statement| has_process_id(&Tokens::of(statement)))
-}
-
 /// Whether a query string has the name `pg_backend_pid` outside its strings and comments.
 pub fn mentions_process_id(text: &[u8]) -> bool {
     has_suffix(text) && effects::names(text).iter().any(|name| name == "pg_backend_pid")
-}
-
-fn has_process_id(tokens: &Tokens<'_>) -> bool {
-    let is_call = |at: usize| {
-        let before = at.saturating_sub(if tokens.is(at - 1, &["."]) { 3 } else { 1 });
-        let follows_comparison = tokens.is(before, &["="])
-            || tokens.is(before, &[">"]) && tokens.is(before.saturating_sub(1), &["<"]);
-        tokens.is(at, &["pg_backend_pid"])
-            && !follows_comparison
-            && !tokens.is(at + 3, &["=", "<", "!"])
-    };
-    (1..tokens.len()).any(is_call)
 }
 
 fn has_suffix(text: &[u8]) -> bool {
@@ -83,22 +65,14 @@ mod tests {
     }
 
     #[test]
-    fn pg_backend_pid_is_detected_only_where_the_client_can_receive_its_result() {
-        for (text, reads) in [
-            ("select pg_backend_pid()", true),
+    fn pg_backend_pid_is_detected_outside_strings() {
+        for (text, is_mentioned) in [
             ("select 1, pg_catalog.PG_BACKEND_PID ()::text as pid", true),
-            ("begin; select pg_backend_pid(), txid_current()", true),
-            ("select register(pid => pg_backend_pid())", true),
-            ("insert into workers values (pg_backend_pid()) returning pid", true),
-            ("insert into audit values (pg_backend_pid())", true),
+            ("select register(pid := pg_backend_pid())", true),
+            ("select from pg_locks where pid = pg_backend_pid()", true),
             ("select 'pg_backend_pid()'", false),
-            ("select from pg_locks where pid = pg_catalog.pg_backend_pid()", false),
-            (
-                "select from pg_locks where pid <> pg_backend_pid() or pg_backend_pid() != pid",
-                false,
-            ),
         ] {
-            assert_eq!(exposes_process_id(text.as_bytes()), reads, "{text}");
+            assert_eq!(mentions_process_id(text.as_bytes()), is_mentioned, "{text}");
         }
     }
 }

@@ -15,6 +15,9 @@ use tokio::sync::Mutex;
 
 use super::{Routes, catch_up};
 
+/// Beyond this number, the positions of databases without waiting reads are forgotten.
+const DATABASES_MAX: usize = 10_000;
+
 /// Whether a read may run on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Freshness {
@@ -55,10 +58,13 @@ struct Report {
 impl FreshReads {
     fn of(&self, database: &str) -> Rc<DatabasePositions> {
         let mut databases = self.0.borrow_mut();
-        match databases.get(database) {
-            Some(known) => Rc::clone(known),
-            None => Rc::clone(databases.entry(database.to_owned()).or_default()),
+        if let Some(known) = databases.get(database) {
+            return Rc::clone(known);
         }
+        if databases.len() >= DATABASES_MAX {
+            databases.retain(|_, known| Rc::strong_count(known) > 1);
+        }
+        Rc::clone(databases.entry(database.to_owned()).or_default())
     }
 }
 

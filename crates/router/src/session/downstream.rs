@@ -15,12 +15,13 @@ use super::completion::{Completion, CycleEnd};
 use super::context::SessionContext;
 use super::listen;
 use super::moves::MoveState;
+use super::pooling::revalidation;
+use super::pooling::sequence_values::SequenceValues;
 use super::routing::Routing;
-use super::sequence_values::SequenceValues;
 use super::settings::ClientSettings;
 use super::shards::{self, ShardState};
 use super::split::SplitRouting;
-use super::statements::{SessionStatements, revalidation};
+use super::statements::{SessionStatements, description};
 use crate::servers::account::add;
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::{SkippedMessage, Verdict};
@@ -187,7 +188,7 @@ impl ResponseForwarder<'_> {
         if !type_oids::are_described(tag, body) {
             return Ok(());
         }
-        let data = || revalidation::data_identity(self.context, server).unwrap_or_default();
+        let data = || description::data_identity(self.context, server).unwrap_or_default();
         type_oids::admit(self.context, self.client, &mut self.settings.proof, data)
     }
 
@@ -289,13 +290,14 @@ impl ResponseForwarder<'_> {
         if LITERALS.contains(&name) {
             // The statement may have computed the parameter's name.
             self.settings.parse_state.note_literal_change();
-        }
-        if READ_AT_PARSE.contains(&name)
-            && context.has_own_backend()
-            && !self.statements.named.is_empty()
-        {
-            let why = "statements that were prepared with another encoding or string syntax";
-            self.settings.proof.refute(context, why);
+            let affects_all = READ_AT_PARSE.contains(&name);
+            let mut prepared = self.statements.named.values();
+            if context.has_own_backend()
+                && prepared.any(|statement| affects_all || statement.has_contextual_literals())
+            {
+                let why = "statements that were prepared with another encoding, time zone or style";
+                self.settings.proof.refute(context, why);
+            }
         }
         server.reported = context.worker.servers.settings.with(&server.reported, name, value);
         self.settings.reported.update(&context.worker, &context.baseline, server, name, value)

@@ -16,7 +16,7 @@ use super::context::SessionContext;
 use super::moves::MoveAction;
 use super::statements::{self, SessionStatements};
 use super::stop_reason::StopReason;
-use super::upstream::{ANYTHING, Forwarder, Step};
+use super::upstream::{ANYTHING, Message, Plan, Planner};
 use super::worker::Worker;
 use crate::config::Endpoint;
 use crate::route::effect_catalogs::{DatabaseCatalogs, NodeCatalog, RETRY_AFTER, Staleness};
@@ -332,19 +332,17 @@ impl SessionEffects {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Examines the statement of the current message. Returns `None` unless the catalog must be validated first.
-    pub(super) fn find_effects(&mut self, tag: u8, length: usize) -> Option<Step> {
+    pub(super) fn find_effects(&mut self) -> Option<Plan> {
+        let Message { tag, length, .. } = self.message;
         if !matches!(tag, b'Q' | b'P' | b'B' | b'F') {
             return None;
         }
         self.settings.effects.select(self.server.node());
-        let (worker, head) = (&self.context.worker, self.received(self.at, length));
+        let (worker, head) = (&self.context.worker, self.message.received());
         let statement = match tag {
-            b'Q' => self
-                .body(length)
-                .map(|body| body.strip_suffix(b"\0").unwrap_or(body))
-                .map(|text| (text, worker.traits(text))),
+            b'Q' => self.message.query().map(|text| (text, worker.traits(text))),
             b'B' => second_text(head).and_then(|name| self.statements.prepared_text(name)),
             _ => None,
         };
@@ -382,9 +380,9 @@ impl Forwarder<'_, '_> {
         let must_validate = self.must_validate(&found, || statement.or_else(parsed));
         self.settings.effects.current = found;
         match (must_validate, self.is_busy()) {
-            (true, true) => Some(self.wait()),
+            (true, true) => Some(Plan::Wait),
             (true, false) if self.server.is_quiet() => {
-                Some(self.stop_for(StopReason::Move(MoveAction::ValidateCatalog)))
+                Some(Plan::Stop(StopReason::Move(MoveAction::ValidateCatalog)))
             }
             _ => None,
         }

@@ -1,13 +1,13 @@
 //! A client session: waits for a request, checks out a server connection, relays bytes in both directions, and releases
 //! the connection when the transaction ends.
 //!
-//! `lifecycle` drives these steps, and is the only module with access to a [`Session`]. `upstream` and `downstream`
-//! process the messages of each direction. Each of the other directories owns one part of the session's state, and
-//! contains the forwarding rules that depend on that part's private fields.
+//! `lifecycle` drives these steps, and is the only module with access to a [`Session`]. `upstream` plans and forwards
+//! the client's messages, and `downstream` forwards the responses. Each of the other directories owns one part of the
+//! session's state, and contains the rules that depend on that part's private fields. A session has either its own
+//! `backend`, which is the default, or uses `pooling`.
 
 mod backend;
 pub(crate) mod cancel;
-mod channel_use;
 mod client;
 mod commit;
 mod completion;
@@ -18,8 +18,8 @@ mod lifecycle;
 mod listen;
 mod moves;
 pub(crate) mod pid;
+mod pooling;
 mod routing;
-mod sequence_values;
 mod settings;
 mod shards;
 mod split;

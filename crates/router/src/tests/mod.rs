@@ -295,7 +295,7 @@ async fn server_port(client: &Client) -> u16 {
 
 /// Unlike a plain call, the query does not reserve the connection for the client.
 async fn backend_pid(client: &Client) -> i32 {
-    let sql = "select pid from pg_stat_activity where pid = pg_backend_pid()";
+    let sql = "select pid from pg_stat_activity where xact_start = now()";
     client.query_one(sql, &[]).await.unwrap().get(0)
 }
 

@@ -181,7 +181,7 @@ async fn saving_the_settings_does_not_adopt_another_clients_parameter() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_clients_that_first_set_the_same_parameters_share_a_connection() {
     let pool = Pool::new("same_parameters", SETUP).await;
-    let query = || q("select pid from pg_stat_activity where pid = pg_backend_pid()");
+    let query = || q("select pid from pg_stat_activity where xact_start = now()");
     let (other, both) =
         ("set local app.other = x", "set local app.other = x; set local app.tenant = x");
     let mut processes = std::collections::BTreeSet::new();

@@ -86,7 +86,7 @@ impl Analysis {
         analysis.effects.insert_if(has_clock_literal(body.as_bytes()), E::CachesTime);
         let mut words = body.split(|it: char| !it.is_alphanumeric() && it != '_');
         let has_system_column = words.any(|word| is_any(word.as_bytes(), &SYSTEM_COLUMNS));
-        analysis.effects.insert_if(has_system_column, E::Unlogged);
+        analysis.effects.insert_if(has_system_column, E::Unreplicated);
         // Agents of earlier releases send the symbol of a C function as its source.
         let is_symbol = body.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
         if is_symbol && analysis.effects.has(&[E::Unknown]) { Self::default() } else { analysis }

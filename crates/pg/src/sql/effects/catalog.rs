@@ -208,7 +208,7 @@ impl Graph {
         self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
         if matches!(kind.as_str(), "unlogged" | "system column") {
-            effects[read].insert(&[Effect::NodeLocal, Effect::Unlogged]);
+            effects[read].insert(&[Effect::NodeLocal, Effect::Unreplicated]);
         }
         match (kind.as_str(), code.parse()) {
             ("table" | "unlogged", _) => {
@@ -326,7 +326,7 @@ impl Graph {
             catalog.has_node_local |= read.has(&[Effect::NodeLocal]);
             // Only sharding and read/write splitting need to know about unlogged tables, and examine every statement.
             catalog.affects_reads |=
-                Effects::of(&[Effect::Volatile, Effect::NodeLocal, Effect::Unlogged]).add(read);
+                Effects::of(&[Effect::Volatile, Effect::NodeLocal, Effect::Unreplicated]).add(read);
         }
         catalog
     }

@@ -58,7 +58,7 @@ pub enum Effect {
     /// Makes commits wait until other members have applied them.
     AwaitsApply,
     /// Uses data that no replica has: an unlogged table, or a system column in stored code.
-    Unlogged,
+    Unreplicated,
     /// Acquires an advisory lock.
     AdvisoryLock,
     /// Uses state that is local to one server, such as a lock or an unlogged table.
@@ -218,7 +218,7 @@ impl Effects {
         let stateless = bits(&[
             E::Volatile,
             E::Writes,
-            E::Unlogged,
+            E::Unreplicated,
             E::AdvisoryLock,
             E::NodeLocal,
             E::LocksAny,

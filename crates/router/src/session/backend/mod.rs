@@ -5,9 +5,9 @@
 //! prove that the new backend is equivalent (`proof`); any other session is *pinned*, and ends with its backend.
 //! `lifecycle::own_backend` routes the transactions of such a session.
 
+mod mode;
 pub(super) mod proof;
 pub(super) mod restoration;
-mod statements;
 pub(super) mod type_oids;
 
 use std::time::Instant;
@@ -15,6 +15,7 @@ use std::time::Instant;
 use super::context::SessionContext;
 use crate::servers::connection::Connection;
 use crate::wire::messages::Failure;
+pub(super) use mode::OwnBackendMode;
 
 /// A session's backend between transactions.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use crate::session::routing::router_settings::raise;
 use crate::session::settings::ClientSettings;
 use crate::session::statements::shared::Statement;
 use crate::session::statements::signature::Signature;
-use crate::session::statements::{SessionStatements, revalidation};
+use crate::session::statements::{SessionStatements, description};
 use crate::wire::messages::put_message;
 
 /// Statements are prepared in requests of about this size, which fit into the socket's buffer.
@@ -119,7 +119,7 @@ async fn prepare_or_substitute(
             put_message(&mut request, b'C', &[b"S", name, b"\0"]);
             put_message(&mut request, b'P', &[name, b"\0", substitute.as_bytes(), b"\0\0\0"]);
             put_message(&mut request, b'S', &[]);
-            server.request_observing(&request, |_, _| {}).await?;
+            server.request(&request).await?;
         }
     }
     Ok(())
@@ -142,7 +142,7 @@ async fn prepare(
         }
     }
     put_message(&mut request, b'S', &[]);
-    let (data, mut signatures) = (revalidation::data_identity(context, server), Vec::new());
+    let (data, mut signatures) = (description::data_identity(context, server), Vec::new());
     let observe = |tag, body: &[u8]| {
         if matches!(tag, b'T' | b'n') {
             signatures.push(Signature::new(&[], body, data.as_deref()));

@@ -5,6 +5,7 @@
 use super::proof::Proof;
 use crate::session::client::ClientStream;
 use crate::session::context::SessionContext;
+use crate::session::statements::signature::{columns_of, oids, type_of};
 use crate::wire::messages::{Failure, split_text};
 
 /// PostgreSQL's `FirstNormalObjectId`.
@@ -17,27 +18,19 @@ pub(crate) fn are_described(tag: u8, body: &[u8]) -> bool {
     if tag == PARAMETER_DESCRIPTION {
         return are_listed(body);
     }
-    let mut rest = body.get(2..).unwrap_or_default();
-    while let Some((_, after_name)) = split_text(rest)
-        && let Some((fields, after)) = after_name.split_first_chunk::<18>()
-    {
-        if u32::from_be_bytes([fields[6], fields[7], fields[8], fields[9]]) >= USER_OID_MIN {
-            return true;
-        }
-        rest = after;
-    }
-    false
+    columns_of(body).any(|(_, fields)| is_user_defined(type_of(fields)))
 }
 
 /// The body of a RowDescription without the tables and column numbers. The client would look them up on the primary,
 /// where a replica's OIDs denote other tables.
 pub(crate) fn without_tables(body: &[u8]) -> Vec<u8> {
-    let (mut copy, mut at) = (body.to_vec(), 2);
-    while let Some((name, _)) = body.get(at..).and_then(split_text)
-        && let Some(origin) = copy.get_mut(at + name.len() + 1..at + name.len() + 7)
-    {
-        origin.fill(0);
-        at += name.len() + 19;
+    let mut copy = Vec::with_capacity(body.len());
+    copy.extend(body.iter().take(2));
+    for (name, fields) in columns_of(body) {
+        copy.extend_from_slice(name);
+        // The name's terminator, the table and the column number.
+        copy.extend_from_slice(&[0; 7]);
+        copy.extend_from_slice(&fields[6..]);
     }
     copy
 }
@@ -48,8 +41,11 @@ pub(crate) fn are_declared(parse: &[u8]) -> bool {
 }
 
 fn are_listed(counted: &[u8]) -> bool {
-    let (oids, _) = counted.get(2..).unwrap_or_default().as_chunks();
-    oids.iter().any(|oid| u32::from_be_bytes(*oid) >= USER_OID_MIN)
+    oids(counted).iter().copied().any(is_user_defined)
+}
+
+fn is_user_defined(oid: [u8; 4]) -> bool {
+    u32::from_be_bytes(oid) >= USER_OID_MIN
 }
 
 /// Handles such an OID that is about to pass between the client and its backend. A read that the router has sent to a

@@ -6,14 +6,11 @@ use synapsedb_pg::sql::commits::{self, Commits, Shape};
 use synapsedb_pg::sql::traits::Flags;
 
 use super::outcome_marker::WROTE;
-use crate::session::upstream::Forwarder;
-use crate::wire::messages::HEADER_BYTES;
+use crate::session::upstream::Planner;
 
 /// The state of the session before a message that ends a request.
 #[derive(Clone, Copy)]
 pub(crate) struct RequestEnd {
-    /// The offset of the message.
-    at: usize,
     /// A transaction block is certainly open, unless an error has made the server skip the message.
     is_in_block: bool,
     /// Statements of the extended protocol have run since the last transaction ended.
@@ -32,7 +29,7 @@ pub(crate) fn block_of(text: &[u8], traits: Flags) -> Option<Block> {
     Some(if opens { Block::Opens } else { Block::Closes })
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether the session's transaction is not known to have only read.
     pub(super) fn may_have_written(&self) -> bool {
         self.commit.marking.hides_write(self.context) || self.settings.traits().has(WROTE)
@@ -61,7 +58,6 @@ impl Forwarder<'_, '_> {
     /// Called before a Query, a FunctionCall or a Sync is forwarded.
     pub(crate) fn before_request_end(&self) -> RequestEnd {
         RequestEnd {
-            at: self.at,
             is_in_block: self.is_in_block() == Some(true),
             // The server ignores a Sync during COPY.
             has_executed: self.commit.marking.has_executed()
@@ -71,10 +67,11 @@ impl Forwarder<'_, '_> {
     }
 
     /// Called after that message has been forwarded.
-    pub(crate) fn note_request_end(&mut self, tag: u8, length: usize, before: RequestEnd) {
+    pub(crate) fn note_request_end(&mut self, before: RequestEnd) {
+        let tag = self.message.tag;
         let (block, commits) = match tag {
             b'S' => (None, before.has_executed && !before.is_in_block),
-            b'Q' => self.effect_of_query(length, before),
+            b'Q' => self.effect_of_query(before),
             _ => (None, !before.is_in_block),
         };
         self.commit.requests.has_one_statement = match tag {
@@ -93,10 +90,10 @@ impl Forwarder<'_, '_> {
     }
 
     /// The effect of a Query on the transaction block, and whether it can commit.
-    fn effect_of_query(&self, length: usize, before: RequestEnd) -> (Option<Block>, bool) {
+    fn effect_of_query(&self, before: RequestEnd) -> (Option<Block>, bool) {
         let seen = self.settings.effects.current().traits;
-        let body = self.data[before.at + HEADER_BYTES..].get(..length);
-        let Some(body) = body.filter(|_| !self.settings.reads_differently(seen)) else {
+        let Some(text) = self.message.query().filter(|_| !self.settings.reads_differently(seen))
+        else {
             return (Some(Block::Unknown), true);
         };
         let commits = match seen.has(Flags::END) {
@@ -104,6 +101,6 @@ impl Forwarder<'_, '_> {
             true => seen.has(Flags::COMMITS.with(Flags::WRITES).with(Flags::SEVERAL)),
             false => !before.is_in_block && !seen.has(Flags::BEGIN),
         };
-        (block_of(body.strip_suffix(b"\0").unwrap_or(body), seen), commits)
+        (block_of(text, seen), commits)
     }
 }

@@ -26,7 +26,7 @@ use crate::session::completion::publication::expects_quorum;
 use crate::session::context::SessionContext;
 use crate::session::sql_text::without_comments;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 use crate::wire::messages::Failure;
 
 const PREPARE_MARKER: &str = without_comments!(include_str!("prepare_marker.sql"));
@@ -69,7 +69,7 @@ struct Portal {
 
 /// The step that must precede a Query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plan {
+pub(crate) enum MarkerPlan {
     Nothing,
     /// The responses to earlier requests, which determine the transaction state.
     Wait,
@@ -160,55 +160,55 @@ pub(crate) fn prepared_shape<'a>(traits: Flags, text: impl FnOnce() -> &'a [u8])
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Decides what precedes a Query. `text` is opaque if it is incomplete, or if the server reads it differently.
-    pub(crate) fn plan_query(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> Plan {
+    pub(crate) fn plan_marker(&mut self, text: &[u8], seen: Flags, is_opaque: bool) -> MarkerPlan {
         let writes = is_opaque || self.may_write(seen);
         self.commit.marking.wrote |= writes;
         if !self.commit.marking.wrote
             || !self.commit.guards_scope(self.context, self.settings, self.server)
         {
-            return Plan::Nothing;
+            return MarkerPlan::Nothing;
         }
         let (in_block, ends) = (self.is_in_block(), is_opaque || seen.has(Flags::END));
         let in_batch = self.client.inbox.is_batch_open();
         let executed = in_batch && self.commit.marking.batch.executed;
         if !ends && (in_block == Some(true) || !writes && !executed) {
-            return Plan::Nothing;
+            return MarkerPlan::Nothing;
         }
         let is_commit = ends_with_changes(seen) && !seen.has(Flags::SEVERAL) && !is_opaque;
         let shape = if is_commit { Shape::default() } else { self.query_shape(text) };
         let commits = if is_opaque { Commits::Explicitly } else { shape.commits };
         if commits == Commits::Nothing && !is_commit && !executed {
-            return Plan::Nothing;
+            return MarkerPlan::Nothing;
         }
         if self.is_busy() {
-            return Plan::Wait;
+            return MarkerPlan::Wait;
         }
         // No statement can run in a failed transaction, and opening a bracket takes the snapshot of an open one.
         let has_failed = self.server.status == b'E' && !executed;
         let is_open = in_block == Some(true) || self.commit.marking.batch.bound;
         if self.server.expected.is_copying() {
-            return Plan::Nothing;
+            return MarkerPlan::Nothing;
         }
         if has_failed || is_open && shape.precedes_snapshot {
             let may_commit = commits == Commits::Explicitly || executed;
             if may_commit && !self.server.is_bracketed && self.context.marks_endpoint() {
                 self.stop = Some(StopReason::NeedsBracket);
-                return Plan::Wait;
+                return MarkerPlan::Wait;
             }
             if may_commit {
                 self.commit.confirmation.note_unmarked(self.context, self.server);
             }
-            return Plan::Nothing;
+            return MarkerPlan::Nothing;
         }
         match commits {
-            _ if in_batch => Plan::Bracket,
-            Commits::Nothing if is_open => Plan::Marker(seen),
-            Commits::AtEnd if !is_open && self.reads_query_at_commit() => Plan::Bracket,
-            Commits::AtEnd if !is_open => Plan::Wrapper { copies_in: shape.copies_in },
-            Commits::Nothing | Commits::AtEnd => Plan::Nothing,
-            Commits::Internally | Commits::Explicitly => Plan::Bracket,
+            _ if in_batch => MarkerPlan::Bracket,
+            Commits::Nothing if is_open => MarkerPlan::Marker(seen),
+            Commits::AtEnd if !is_open && self.reads_query_at_commit() => MarkerPlan::Bracket,
+            Commits::AtEnd if !is_open => MarkerPlan::Wrapper { copies_in: shape.copies_in },
+            Commits::Nothing | Commits::AtEnd => MarkerPlan::Nothing,
+            Commits::Internally | Commits::Explicitly => MarkerPlan::Bracket,
         }
     }
 
@@ -221,24 +221,26 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends the statements that precede a Query or FunctionCall. `controls` means that it has transaction control.
-    pub(crate) fn precede_query(&mut self, plan: Plan, controls: bool) {
-        if plan == Plan::Bracket {
+    pub(crate) fn precede_query(&mut self, plan: MarkerPlan, controls: bool) {
+        if plan == MarkerPlan::Bracket {
             self.commit.confirmation.note_unmarked(self.context, self.server);
             if self.context.marks_endpoint() && self.follows_implicit_transaction() {
                 self.commit.confirmation.note_bracketed_commit();
             }
         }
         match plan {
-            Plan::Nothing | Plan::Wait => {}
-            Plan::Marker(traits) => {
+            MarkerPlan::Nothing | MarkerPlan::Wait => {}
+            MarkerPlan::Marker(traits) => {
                 self.mark_before(traits);
                 self.hidden_sync();
             }
-            Plan::Wrapper { copies_in } => self.begin_wrapper(copies_in),
-            Plan::Bracket if !self.context.marks_endpoint() => {}
-            Plan::Bracket if self.client.inbox.is_batch_open() => self.open_bracket_in_batch(),
-            Plan::Bracket if self.server.is_bracketed => {}
-            Plan::Bracket => {
+            MarkerPlan::Wrapper { copies_in } => self.begin_wrapper(copies_in),
+            MarkerPlan::Bracket if !self.context.marks_endpoint() => {}
+            MarkerPlan::Bracket if self.client.inbox.is_batch_open() => {
+                self.open_bracket_in_batch()
+            }
+            MarkerPlan::Bracket if self.server.is_bracketed => {}
+            MarkerPlan::Bracket => {
                 self.prelude(OPEN_BRACKET);
                 self.server.is_bracketed = true;
             }

@@ -6,7 +6,7 @@ use synapsedb_pg::wire::backend;
 
 use super::marker_sql::HIDDEN_CHANGES;
 use super::outcome::Markers;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 
 /// A longer list of sequences is incomplete.
 pub(crate) const SEQUENCES_MAX: usize = 1000;
@@ -33,7 +33,7 @@ impl HiddenChanges {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether the marker of the current transaction must follow [`HIDDEN_CHANGES`].
     pub(super) fn may_hide_changes(&self) -> bool {
         self.completion.publication.has_unknown_code() && self.context.marks_endpoint()

@@ -10,7 +10,7 @@ use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
 use super::scope::Probe;
 use crate::session::effects::SCOPE;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Plan, Planner};
 
 /// Whether a query string may set the scope by a computed name, or through a routine that it creates.
 pub(super) fn hides_setter(text: &[u8], seen: Flags) -> bool {
@@ -18,14 +18,9 @@ pub(super) fn hides_setter(text: &[u8], seen: Flags) -> bool {
         || seen.has(Flags::DEFINES) && mentions_commit_scope(text)
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a Query or FunctionCall. Returns `None` if the message continues.
-    pub(super) fn inspect_query(
-        &mut self,
-        text: Option<&[u8]>,
-        seen: Flags,
-        length: usize,
-    ) -> Option<Step> {
+    pub(super) fn inspect_query(&mut self, text: Option<&[u8]>, seen: Flags) -> Option<Plan> {
         let in_batch = self.client.inbox.is_batch_open();
         let is_unguarded = in_batch || text.is_none();
         let is_unwrapped = self.reads_query_at_commit();
@@ -36,12 +31,12 @@ impl Forwarder<'_, '_> {
         if !is_candidate {
             return None;
         }
-        let shape = Shape::of(text.unwrap_or_else(|| self.received(self.at, length)));
+        let shape = Shape::of(text.unwrap_or_else(|| self.message.received()));
         let commits_inside = matches!(shape.commits, Commits::Internally | Commits::Explicitly);
         if !is_unguarded && !is_unwrapped && !commits_inside {
             return None;
         }
-        let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };
+        let Some(in_block) = self.is_in_block() else { return Some(Plan::Wait) };
         let batch = &self.commit.marking.batch;
         let point = match text {
             Some(text) if in_block || !batch.executed => CommitPoint::of(text, in_block),
@@ -57,7 +52,7 @@ impl Forwarder<'_, '_> {
         let is_impossible =
             self.has_failed() || (in_block || batch.bound) && shape.precedes_snapshot;
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         let is_last = matches!(point, CommitPoint::Last { .. }) && !in_batch;
         if is_last && (is_impossible || text.is_some_and(|text| hides_setter(text, seen))) {
@@ -71,14 +66,14 @@ impl Forwarder<'_, '_> {
                 || self.settings.effects.current().effects.has(SCOPE)
                 || self.context.worker.markers.is_scope_configured(&self.context.account.database);
             let is_refused = is_mentioned && point == CommitPoint::Elsewhere;
-            return is_refused.then(|| self.refuse_unless_local(true, length)).flatten();
+            return is_refused.then(|| self.refuse_unless_local(true)).flatten();
         }
         let was_intercepted = self.commit.may_be_global(self.context, self.settings);
         if !self.inspect(text.unwrap_or_default()) {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         if self.commit.scope.probe == Some(Probe::Failed) {
-            return self.refuse_unless_local(true, length);
+            return self.refuse_unless_local(true);
         }
         if text.is_none()
             && !was_intercepted
@@ -86,7 +81,7 @@ impl Forwarder<'_, '_> {
         {
             // A long Query is now examined after all.
             self.client.inbox.set_fresh(true);
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         None
     }

@@ -8,51 +8,45 @@
 use synapsedb_pg::sql::commits::{CommitPoint, Shape};
 use synapsedb_pg::sql::traits::{Flags, contains, mentions_commit_scope};
 
-use super::endpoint_marker::{Plan, ends_with_changes};
+use super::endpoint_marker::{MarkerPlan, ends_with_changes};
 use super::marker_sql::PROBE;
 use super::outcome::Markers;
 use super::scope::{Commit, Probe, USE_LOCAL_SESSION};
 use super::wrapper::Resubmission;
-use crate::servers::account::add;
 use crate::session::routing::router_settings::raise;
 use crate::session::statements;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, NAMES_BYTES_MAX, Step};
+use crate::session::upstream::{Plan, Planner};
 use crate::wire::messages::{put_message, second_text};
 
 /// A Query up to this size is buffered and examined even if it exceeds `router.query_bytes_max`.
 pub(crate) const QUERY_BYTES_MAX: usize = 16 << 20;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether a Query that exceeds `router.query_bytes_max` is examined nevertheless.
-    pub(crate) fn examines_long_query(&mut self, length: usize) -> bool {
+    pub(crate) fn examines_long_query(&mut self) -> bool {
         if !self.commit.may_be_global(self.context, self.settings)
-            && mentions_commit_scope(self.received(self.at, length))
+            && mentions_commit_scope(self.message.received())
         {
             self.settings.add_traits(Flags::SETS_SCOPE);
         }
-        self.intercepts() && length <= QUERY_BYTES_MAX
+        self.intercepts() && self.message.length <= QUERY_BYTES_MAX
     }
 
     /// Handles a Query, or a FunctionCall as the equivalent query. Returns `None` if the message continues as usual.
     /// `text` is `None` if it is too long, or if the server reads it differently.
-    pub(crate) fn intercept_query(
-        &mut self,
-        text: Option<&[u8]>,
-        seen: Flags,
-        length: usize,
-    ) -> Option<Step> {
+    pub(crate) fn intercept_query(&mut self, text: Option<&[u8]>, seen: Flags) -> Option<Plan> {
         if self.commit.marking.is_hidden_block() && self.server.expected.is_skipping() {
             // The server would ignore the message, so the block must last until the Sync.
-            return Some(self.drop_message(length));
+            return Some(Plan::Skip);
         }
-        if let Some(step) = self.inspect_query(text, seen, length) {
-            return Some(step);
+        if let Some(plan) = self.inspect_query(text, seen) {
+            return Some(plan);
         }
         if !self.intercepts() {
             return None;
         }
-        let Some(in_block) = self.is_in_block() else { return Some(self.wait()) };
+        let Some(in_block) = self.is_in_block() else { return Some(Plan::Wait) };
         let in_batch = self.client.inbox.is_batch_open();
         let is_implicit = in_batch && self.commit.marking.batch.executed && !in_block;
         let is_hidden = self.commit.marking.is_hidden_block();
@@ -66,7 +60,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         let sets_scope = text.is_some_and(|text| self.sets_scope(text, seen));
         let text = text.unwrap_or_default();
@@ -76,33 +70,33 @@ impl Forwarder<'_, '_> {
             CommitPoint::Elsewhere
                 if !self.commit.may_be_global(self.context, self.settings) && !is_hidden =>
             {
-                self.refuse_row_locks(length)
+                self.refuse_row_locks()
             }
             CommitPoint::Elsewhere => {
                 let is_open = in_block || is_implicit;
                 // The probe shows the scope of the current transaction only.
                 let may_change =
                     sets_scope || is_open && self.commit.may_stay_global(self.settings);
-                self.refuse_unless_local(may_change || is_hidden, length)
+                self.refuse_unless_local(may_change || is_hidden)
             }
-            _ if in_batch => self.close_batch(point, length),
-            CommitPoint::Only => (!self.intercept_commit(seen)).then(|| self.wait()),
+            _ if in_batch => self.close_batch(point),
+            CommitPoint::Only => (!self.intercept_commit(seen)).then_some(Plan::Wait),
             CommitPoint::Last { start, in_block } => {
                 let statement = Some(text[start..].to_vec());
                 let resubmission = Resubmission { statement, is_hidden_block: !in_block };
-                Some(self.wrap_query(&text[..start], seen, resubmission, length))
+                Some(self.wrap_query(&text[..start], seen, resubmission))
             }
             CommitPoint::AtEnd | CommitPoint::Routine => {
                 if point == CommitPoint::Routine && !sets_scope && !self.shards.wraps_routine() {
                     match self.probe() {
-                        None => return Some(self.wait()),
+                        None => return Some(Plan::Wait),
                         Some(Probe::Local) => return None,
-                        Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+                        Some(Probe::Failed) => return self.refuse_unless_local(true),
                         Some(Probe::Global { .. }) => {}
                     }
                 }
                 let resubmission = Resubmission { statement: None, is_hidden_block: true };
-                Some(self.wrap_query(text, seen, resubmission, length))
+                Some(self.wrap_query(text, seen, resubmission))
             }
         }
     }
@@ -111,9 +105,9 @@ impl Forwarder<'_, '_> {
     pub(super) fn intercept_bind(&mut self, traits: Flags, shape: &mut Shape) -> bool {
         // The name of the setting can be a parameter of `set_config`.
         let mut sets_scope =
-            traits.has(Flags::SETS_UNNAMED) && mentions_commit_scope(self.bind_head());
+            traits.has(Flags::SETS_UNNAMED) && mentions_commit_scope(self.message.head());
         if shape.runs_routine {
-            let name = second_text(self.bind_head()).unwrap_or_default();
+            let name = second_text(self.message.head()).unwrap_or_default();
             let named = self.statements.named.get(name);
             let text =
                 named.map_or(self.statements.unnamed.text(), |one| statements::text(&one.body));
@@ -210,15 +204,6 @@ impl Forwarder<'_, '_> {
         Some(true)
     }
 
-    /// Drops the current message, including the part that has not arrived yet.
-    pub(crate) fn drop_message(&mut self, length: usize) -> Step {
-        let start = self.at;
-        let step = self.pass(length);
-        self.splice.drop(start, self.at);
-        self.commit.scope.drops_input = self.client.inbox.is_passing();
-        step
-    }
-
     /// The scope at the current message; `None` if the message must wait for the probe or for earlier responses.
     pub(super) fn probe(&mut self) -> Option<Probe> {
         if self.commit.scope.probe.is_some() || self.is_busy() {
@@ -256,9 +241,9 @@ impl Forwarder<'_, '_> {
             before.iter().chain(&[PROBE]).chain(after).for_each(|sql| self.run_once(sql));
         }
         if self.client.inbox.is_batch_open() {
-            put_message(self.splice.output(), b'H', &[]);
+            put_message(&mut self.inserted, b'H', &[]);
         } else {
-            put_message(self.splice.output(), b'S', &[]);
+            put_message(&mut self.inserted, b'S', &[]);
             self.server.expected.hidden_sync();
         }
         self.client.retry.forbid();
@@ -266,50 +251,42 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends the Sync that the client has omitted before a Query, unless the server is going to skip the Query.
-    fn close_batch(&mut self, point: CommitPoint, length: usize) -> Option<Step> {
+    fn close_batch(&mut self, point: CommitPoint) -> Option<Plan> {
         match self.probe() {
             None => {}
             Some(Probe::Failed) if point == CommitPoint::Only => return None,
-            Some(Probe::Failed) => return self.refuse_unless_local(true, length),
+            Some(Probe::Failed) => return self.refuse_unless_local(true),
             Some(Probe::Local | Probe::Global { .. }) => {
                 self.client.inbox.set_batch_open(false);
                 self.end_batch();
                 self.send_probe();
             }
         }
-        Some(self.wait())
+        Some(Plan::Wait)
     }
 
-    /// Sends a Query or FunctionCall whose commit is resubmitted.
-    pub(super) fn wrap_query(
-        &mut self,
-        text: &[u8],
-        seen: Flags,
-        resubmission: Resubmission,
-        length: usize,
-    ) -> Step {
+    /// Plans a Query or FunctionCall whose commit is resubmitted.
+    pub(super) fn wrap_query(&mut self, text: &[u8], seen: Flags, commit: Resubmission) -> Plan {
         let references = self.references(text, seen);
-        let text = self.with_server_names(text, &references);
+        let renamed = self.mode.resolve_names(self, text, &references);
+        Plan::Wrap(renamed.unwrap_or_else(|| text.to_vec()), commit)
+    }
+
+    /// Inserts what precedes such a request.
+    pub(crate) fn begin_resubmitted(&mut self, resubmission: Resubmission) {
         if resubmission.is_hidden_block {
             self.prelude("begin");
         }
         self.commit.wrapper.start_resubmitting(resubmission, true);
-        self.precede_query(Plan::Nothing, true);
-        if self.data[self.at] == b'F' {
-            return self.pass_function_call(length);
-        }
-        self.commit.requests.query();
-        add(&self.context.account.counters.queries, 1);
-        self.replace_query(text, length);
-        Step::Next
+        self.precede_query(MarkerPlan::Nothing, true);
     }
 
     /// Replaces a request that cannot be intercepted with an error, unless its scope is certainly `local`.
-    pub(super) fn refuse_unless_local(&mut self, may_change: bool, length: usize) -> Option<Step> {
+    pub(super) fn refuse_unless_local(&mut self, may_change: bool) -> Option<Plan> {
         // In an open batch, the probe also shows whether the server is going to skip the request.
         if !may_change || self.client.inbox.is_batch_open() {
             match self.probe() {
-                None => return Some(self.wait()),
+                None => return Some(Plan::Wait),
                 Some(Probe::Local) if !may_change => return None,
                 Some(Probe::Failed) if self.server.expected.is_skipping() => return None,
                 Some(Probe::Local | Probe::Global { .. } | Probe::Failed) => {}
@@ -326,15 +303,15 @@ impl Forwarder<'_, '_> {
             &format!("Send each transaction as a separate query string. {USE_LOCAL_SESSION}"),
         );
         self.commit.hides_next_tag = false;
-        Some(self.replace_with_error(&sql, length))
+        Some(Plan::Refuse(sql))
     }
 
     /// Refuses a query string that can commit before its end if its locks would have to be claimed first.
-    fn refuse_row_locks(&mut self, length: usize) -> Option<Step> {
+    fn refuse_row_locks(&mut self) -> Option<Plan> {
         if !self.shards.has_row_locks() {
             return None;
         }
-        let (message, hint) = if length > QUERY_BYTES_MAX {
+        let (message, hint) = if self.message.length > QUERY_BYTES_MAX {
             ("cannot run a query string of more than 16 MB", "Split it, or use COPY.")
         } else {
             (
@@ -344,17 +321,7 @@ impl Forwarder<'_, '_> {
         };
         let detail = "The database has distributed tables. The string was not executed.";
         let sql = raise("0A000", message, detail, hint);
-        Some(self.replace_with_error(&sql, length))
-    }
-
-    /// Replaces a Query or FunctionCall with a statement that raises an error.
-    pub(crate) fn replace_with_error(&mut self, sql: &str, length: usize) -> Step {
-        self.precede_query(Plan::Nothing, false);
-        self.fence();
-        put_message(self.splice.output_at(self.at), b'Q', &[sql.as_bytes(), b"\0"]);
-        self.commit.requests.query();
-        self.statements.query_sent(self.client, self.commit, self.server);
-        self.drop_message(length)
+        Some(Plan::Refuse(sql))
     }
 
     /// Whether a text may itself select a global scope.
@@ -363,12 +330,6 @@ impl Forwarder<'_, '_> {
         seen.with(self.settings.effects.current().indirect_traits()).has(Flags::SETS_SCOPE)
             || self.commit.scope.has_setter
             || self.commit.scope.resets_to_global && seen.has(Flags::MAY_SET) && resets()
-    }
-
-    /// The beginning of the current Bind message's body.
-    fn bind_head(&self) -> &[u8] {
-        let length = self.data[self.at + 1..].first_chunk().copied().map_or(0, u32::from_be_bytes);
-        self.received(self.at, (length as usize).saturating_sub(4).min(NAMES_BYTES_MAX))
     }
 
     /// Whether every write must end with a COMMIT of its own, which can be intercepted.

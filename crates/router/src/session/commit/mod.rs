@@ -17,7 +17,7 @@ mod single_commit;
 pub(super) mod unknown_gid;
 pub(super) mod violation;
 pub(super) mod warnings;
-mod wrapper;
+pub(super) mod wrapper;
 mod written_table;
 
 use synapsedb_pg::sql::commits;

@@ -12,13 +12,13 @@ use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::session_scope;
 use synapsedb_pg::sql::traits::{Flags, Traits};
 
-use super::endpoint_marker::Plan;
+use super::endpoint_marker::MarkerPlan;
 use super::marker_sql::{OUTCOME_MARKER_TYPES, unprepared_outcome_marker};
 use super::outcome::{CommitKind, PendingCommit};
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
 use crate::session::completion::publication::expects_quorum;
-use crate::session::upstream::{Forwarder, NOBODY, Step};
+use crate::session::upstream::{NOBODY, Plan, Planner};
 use crate::wire::messages::put_message;
 
 /// The traits that can make an autocommit write span several transactions.
@@ -28,7 +28,7 @@ const FLUSH: &[u8] = b"H\0\0\0\x04";
 
 pub(crate) const WROTE: Flags = Flags::WRITES.with(Flags::CALLS);
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether a Query with these traits, after statements with the traits `before`, is a COMMIT that gets an outcome
     /// marker.
     pub(crate) fn resolves_query(&self, seen: Flags, before: Flags) -> bool {
@@ -43,12 +43,7 @@ impl Forwarder<'_, '_> {
 
     /// Sends a query string of one transaction block without its final COMMIT, which follows with an outcome marker.
     /// Returns `None` if the client could notice that, so that the string needs a bracket.
-    pub(crate) fn separate_commit(
-        &mut self,
-        text: &[u8],
-        seen: Flags,
-        length: usize,
-    ) -> Option<Step> {
+    pub(crate) fn separate_commit(&mut self, text: &[u8], seen: Flags) -> Option<Plan> {
         const NOTICEABLE: Flags =
             Flags::MAY_SET.with(Flags::SETS_LOCALLY).with(Flags::MAY_HOLD).with(Flags::MAY_RELEASE);
         let (effects, current) = (&self.settings.effects, self.settings.effects.current());
@@ -70,7 +65,7 @@ impl Forwarder<'_, '_> {
         let resubmission =
             Resubmission { statement: Some(commit.to_vec()), is_hidden_block: false };
         let commits = Traits::of(commit).flags.has(Flags::COMMITS);
-        commits.then(|| self.wrap_query(rest, seen, resubmission, length))
+        commits.then(|| self.wrap_query(rest, seen, resubmission))
     }
 
     /// Chooses the ID of the outcome marker that ends the wrapper of the current Query, if it gets one.
@@ -79,9 +74,9 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends the markers of a Query: the outcome marker, unless there is a plan for the endpoint marker.
-    pub(crate) fn mark_query(&mut self, seen: Flags, plan: Option<Plan>) {
+    pub(crate) fn mark_query(&mut self, seen: Flags, plan: Option<MarkerPlan>) {
         let controls = seen.has(Flags::BEGIN.with(Flags::END));
-        self.precede_query(plan.unwrap_or(Plan::Nothing), controls);
+        self.precede_query(plan.unwrap_or(MarkerPlan::Nothing), controls);
         if plan.is_none() {
             self.mark(match self.commit.wrapper.is_ending() {
                 true => CommitKind::Wrapped,
@@ -186,7 +181,7 @@ impl Forwarder<'_, '_> {
         let id = self.track(kind);
         if kind == CommitKind::Write {
             // The server then reports the row count before it commits, rather than with the commit.
-            self.splice.output_at(self.at).put_slice(FLUSH);
+            self.inserted.put_slice(FLUSH);
         }
         // Two parameters in text format, of 33 bytes and of one.
         let is_endpoint = self.context.marks_endpoint();
@@ -195,7 +190,7 @@ impl Forwarder<'_, '_> {
         if self.may_prepare_hidden() {
             let statement = self.context.worker.markers.statement(&self.context.worker.statements);
             self.ensure(&statement);
-            let out = self.splice.output_at(self.at);
+            let out = &mut self.inserted;
             // The response to this Close signals that the following messages respond to the marker.
             put_message(out, b'C', &[b"S", NOBODY, b"\0"]);
             put_message(out, b'B', &[b"\0", &statement.name, b"\0", start, &digits, rest]);
@@ -208,7 +203,7 @@ impl Forwarder<'_, '_> {
         }
         if matches!(kind, CommitKind::Commit { .. }) && follows_statements {
             // The responses to those statements then precede the commit.
-            self.splice.output_at(self.at).put_slice(FLUSH);
+            self.inserted.put_slice(FLUSH);
         }
     }
 

@@ -96,6 +96,11 @@ pub(crate) struct ScopeState {
 }
 
 impl ScopeState {
+    /// The current message is not forwarded. If it `is_incomplete`, its rest is dropped when it arrives.
+    pub(crate) fn drop_rest(&mut self, is_incomplete: bool) {
+        self.drops_input = is_incomplete;
+    }
+
     /// The state for a connection whose settings are known.
     pub(crate) fn of(server: &Connection) -> Self {
         let value = server.applied.get(COMMIT_SCOPE);

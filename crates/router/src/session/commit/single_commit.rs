@@ -10,7 +10,7 @@ use synapsedb_pg::sql::traits::Flags;
 use super::outcome_marker::WROTE;
 use crate::session::effects::Examination;
 use crate::session::statements;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 use crate::wire::messages::{second_text, split_text};
 use crate::wire::request::messages_of;
 
@@ -19,7 +19,7 @@ fn sets_locally(statement: &Examination) -> bool {
     statement.effects.has(&[Effect::SetsLocally])
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// The shape of the current Query, in which a routine that is known not to commit counts as an ordinary statement.
     pub(super) fn query_shape(&self, text: &[u8]) -> Shape {
         let shape = Shape::of(text);
@@ -64,7 +64,7 @@ impl Forwarder<'_, '_> {
     fn is_rest_of_batch_atomic(&self) -> bool {
         let mut parsed = Vec::new();
         let mut seen = self.settings.traits();
-        for (tag, body) in messages_of(&self.data[self.at..]) {
+        for (tag, body) in messages_of(self.message.input) {
             let statement = match tag {
                 b'S' => return true,
                 b'D' | b'E' | b'C' | b'H' => continue,

@@ -8,7 +8,7 @@ use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{commits, targets};
 use synapsedb_pg::wire::backend;
 
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 
 /// The longest query string that is examined. Examining a longer one would cost more than it saves.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -45,7 +45,7 @@ impl WrittenTable {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Records the execution of a query string.
     pub(crate) fn note_written_table(&mut self, text: &[u8], traits: Flags) {
         // The statements in the body of a new routine or rule do not run.

@@ -203,12 +203,12 @@ impl Session {
         session.settings.placeholders.names = Rc::new(placeholders);
         (session.routing.reading.home, session.routing.reading.roams) = (packed.home, packed.roams);
         for (name, body) in &packed.prepared {
-            let statement = session.settings.parse_state.statement(
-                &session.context.worker.statements,
-                None,
-                body,
-                || facts(statements::text(body)),
-            );
+            let (shared, facts) =
+                (&session.context.worker.statements, || facts(statements::text(body)));
+            let statement = match session.context.has_own_backend() {
+                true => shared.of_one(body, facts()),
+                false => session.settings.parse_state.statement(shared, None, body, facts),
+            };
             session.statements.named.change(name, Some(statement), 0);
             session.statements.named.done();
         }

@@ -3,9 +3,11 @@
 
 mod checkout;
 mod fresh_reads;
+mod global_commit;
 pub(crate) mod handover;
 mod own_backend;
 mod owner_start;
+mod pooled;
 mod relay;
 mod release;
 mod server_start;
@@ -19,18 +21,17 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use super::backend::OwnBackend;
-use super::channel_use::ChannelUse;
-use super::client::{ClientStream, connection_loss};
+use super::client::ClientStream;
 use super::commit::CommitState;
 use super::commit::scope::ScopeState;
 use super::completion::Completion;
 use super::completion::ready::Hold;
 use super::context::SessionContext;
-use super::listen::{self, ChannelTransfer};
+use super::listen;
 use super::moves::MoveState;
+use super::pooling::sequence_values::SequenceValues;
 use super::routing::Routing;
 use super::routing::startup_settings::StartupSettings;
-use super::sequence_values::SequenceValues;
 use super::settings::ClientSettings;
 use super::shards::ShardState;
 use super::split::SplitRouting;
@@ -228,35 +229,6 @@ impl Session {
         }
     }
 
-    fn must_take_channels(&self) -> bool {
-        let Self { context, statements, settings, client, .. } = self;
-        ChannelUse { context, statements, effects: &settings.effects }
-            .must_take_channels(&client.inbox)
-    }
-
-    /// Checks that the session has lost no settings, and transfers its channels to the connection.
-    async fn resume_state(&mut self, mut checkout: Checkout) -> Result<Checkout, Termination> {
-        let Self { context, settings, .. } = self;
-        if settings.effects.is_deferred()
-            && self.client.is_between_requests(&checkout.server)
-            && checkout.server.is_quiet()
-            && settings.effects.has_lost_state(&context.worker, &mut checkout.server).await
-        {
-            self.close_checkout(checkout);
-            return Err(Termination::telling(
-                EndedBy::ServerLost,
-                &connection_loss::settings_lost(),
-            ));
-        }
-        if self.must_take_channels()
-            && let Err(ended) = self.channels().take_channels(&mut checkout.server).await
-        {
-            self.close_checkout(checkout);
-            return Err(ended);
-        }
-        Ok(checkout)
-    }
-
     /// The last messages of the login.
     async fn greet(&mut self) -> io::Result<Option<Checkout>> {
         let Phase::Starting(greeting) = std::mem::replace(&mut self.phase, Phase::Serving) else {
@@ -349,14 +321,5 @@ impl Session {
 
     fn is_ending(&self) -> bool {
         matches!(self.phase, Phase::Ending)
-    }
-
-    fn channels(&mut self) -> ChannelTransfer<'_> {
-        ChannelTransfer {
-            context: &self.context,
-            encoding: self.settings.reported.values().get("client_encoding"),
-            listens: &mut self.routing.reading.listens,
-            out: &mut self.client.unsent,
-        }
     }
 }

@@ -23,7 +23,7 @@ use crate::servers::session_state;
 use crate::session::backend::proof::LOGIN_TRIGGER;
 use crate::session::backend::restoration;
 use crate::session::listen;
-use crate::session::statements::revalidation::data_identity;
+use crate::session::statements::description::data_identity;
 use crate::wire::messages::Failure;
 
 const TERMINATE: &[u8] = b"X\0\0\0\x04";

@@ -5,19 +5,15 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use synapsedb_pg::sql::traits::Flags;
-
-use super::{Checkout, Continuation, Session};
+use super::{Checkout, Session};
 use crate::config::Endpoint;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::EndRequest;
-use crate::session::commit::scope::Commit;
 use crate::session::downstream::ResponseForwarder;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{self, Forwarder};
+use crate::session::upstream::{self, Message, Planner};
 use crate::wire::messages::{HEADER_BYTES, header};
-use crate::wire::splice::Splice;
 
 fn lost(error: io::Error) -> StopReason {
     StopReason::ServerLost(error.to_string())
@@ -180,7 +176,8 @@ impl Session {
         let first = fresh.then_some(data);
         client.keep_for_retry(context, split, commit, server, first, &scratch[..read]);
         let upstream::Output { onward, used, stop } =
-            self.upstream(server, data, &mut spliced).take().map_err(StopReason::Violation)?;
+            upstream::forward(self.planner(server), data, &mut spliced)
+                .map_err(StopReason::Violation)?;
         let sent = server.io.send(cx, onward, &mut server.unsent);
         if inbox.is_empty() {
             self.client.inbox.push(&data[used..]);
@@ -259,13 +256,8 @@ impl Session {
         refusal.map_or(Ok(true), |failure| Err(StopReason::Violation(failure)))
     }
 
-    pub(super) fn upstream<'a, 'b>(
-        &'b mut self,
-        server: &'b mut Connection,
-        data: &'a [u8],
-        out: &'a mut Vec<u8>,
-    ) -> Forwarder<'a, 'b> {
-        Forwarder {
+    pub(super) fn planner<'a, 'b>(&'b mut self, server: &'b mut Connection) -> Planner<'a, 'b> {
+        Planner {
             context: &self.context,
             client: &mut self.client,
             settings: &mut self.settings,
@@ -278,14 +270,14 @@ impl Session {
             commit: &mut self.commit,
             completion: &mut self.completion,
             server,
-            data,
-            splice: Splice::new(data, out),
-            at: 0,
+            mode: upstream::mode_of(&self.context),
+            message: Message::default(),
+            inserted: Vec::new(),
             stop: None,
         }
     }
 
-    fn downstream(&mut self) -> ResponseForwarder<'_> {
+    pub(super) fn downstream(&mut self) -> ResponseForwarder<'_> {
         ResponseForwarder {
             is_ending: self.is_ending(),
             context: &self.context,
@@ -299,86 +291,6 @@ impl Session {
             shards: &mut self.shards,
             commit: &mut self.commit,
             completion: &mut self.completion,
-        }
-    }
-
-    /// Has other nodes lock the rows of the request whose ReadyForQuery is the server's next message.
-    ///
-    /// # Errors
-    /// The server connection of a pinned session was lost.
-    pub(super) async fn confirm_row_locks(&mut self, mut checkout: Checkout) -> Continuation {
-        self.client.retry.forbid();
-        self.shards.release_commits();
-        match self.shards.row_locks.confirm_request(&self.context, &mut checkout.server).await {
-            Ok(()) => Ok(Some(checkout)),
-            Err(error) => self.lose(checkout, &error).await,
-        }
-    }
-
-    /// Commits the transaction that the first message of the input ends.
-    ///
-    /// # Errors
-    /// The server connection of a pinned session was lost.
-    pub(super) async fn commit_globally(
-        &mut self,
-        commit: Commit,
-        mut checkout: Checkout,
-    ) -> Continuation {
-        let (origin, server) = (checkout.server.node(), &mut *checkout.server);
-        if self.shards.row_locks.precedes_commit() {
-            self.shards.release_commits();
-            match self.shards.row_locks.confirm_commit(&self.context, server).await {
-                Ok(Some(notices)) => {
-                    // The commit is intercepted again, because the locks can require votes.
-                    self.downstream().inject(server, &notices);
-                    self.commit.scope.message_done();
-                    self.client.inbox.set_fresh(true);
-                    return Ok(Some(checkout));
-                }
-                Ok(None) => {}
-                Err(error) => return self.lose(checkout, &error).await,
-            }
-        }
-        let (result, responses) =
-            self.commit.coordinate(&self.context, &self.shards, commit, server).await;
-        let lost = match result {
-            Ok(None) => {
-                self.downstream().inject(server, &responses.notices);
-                self.commit.scope.commit_locally();
-                self.client.inbox.set_fresh(true);
-                None
-            }
-            Ok(Some(result)) => {
-                let elsewhere = result.as_ref().ok().copied().filter(|node| *node != origin);
-                self.shards.row_locks.note_global_end(result.as_ref().err());
-                if result.is_ok() {
-                    // A function may have written, which the statements do not show.
-                    self.settings.add_traits(Flags::WRITES);
-                    self.routing.note_write(true);
-                    Box::pin(self.completion.publication.complete(&self.context, server)).await;
-                } else {
-                    self.completion.publication.clear();
-                }
-                let messages = self.commit.respond(
-                    &mut self.client,
-                    &mut self.statements,
-                    commit,
-                    server,
-                    responses,
-                    result.err(),
-                );
-                self.downstream().inject(server, &messages);
-                elsewhere.map(|node| {
-                    self.routing.continue_at(&self.context, node);
-                    self.routing.send_token(&mut self.completion.ready, &mut self.client.unsent);
-                    format!("node {origin} has failed")
-                })
-            }
-            Err(error) => Some(error.to_string()),
-        };
-        match lost {
-            Some(why) => self.lose(checkout, &why).await,
-            None => Ok(Some(checkout)),
         }
     }
 }

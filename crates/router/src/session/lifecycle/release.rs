@@ -14,7 +14,7 @@ use crate::session::commit::endpoint_marker;
 use crate::session::commit::scope::ScopeState;
 use crate::session::completion::ready::Hold;
 use crate::session::context::SessionContext;
-use crate::session::settings::leftover;
+use crate::session::pooling::leftover;
 use crate::session::{effects, listen};
 
 const UNKNOWN_STATE: &str = "unknown session state on the server";

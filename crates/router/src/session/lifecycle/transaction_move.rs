@@ -134,7 +134,7 @@ impl Session {
 
     /// Checks out a connection for a suspended transaction.
     async fn resume(&mut self, setup: Option<String>) -> Continuation {
-        match self.check_out(None).await {
+        match self.check_out_after_move().await {
             Ok(checkout) => self.resume_on(checkout, setup).await,
             Err(failure) if matches!(self.phase, Phase::Failed) => {
                 Err(Termination::telling(EndedBy::Server, &failure))
@@ -162,8 +162,7 @@ impl Session {
             }
             for statement in commits::texts(setup.as_bytes()) {
                 let traits = Traits::of(statement).flags;
-                self.upstream(&mut checkout.server, &[], &mut Vec::new())
-                    .note_text(statement, traits);
+                self.planner(&mut checkout.server).note_text(statement, traits);
             }
         }
         if has_moved && self.routing.reading.shard.is_none() {

@@ -9,6 +9,7 @@ use crate::servers::connection::{Connection, QueryError};
 use crate::session::context::SessionContext;
 use crate::session::split::SplitRouting;
 use crate::session::split::classify::Hint;
+use crate::session::upstream::Planner;
 
 /// The total size of the statements that are kept to start a transaction again.
 const SETUP_BYTES_MAX: usize = 16 * 1024;
@@ -89,6 +90,15 @@ impl History {
     /// Whether the transaction has only run statements that can be repeated.
     pub(crate) fn is_only_setup(&self) -> bool {
         !self.has_read && self.setup().is_some()
+    }
+}
+
+impl Planner<'_, '_> {
+    /// Records the execution of a query string, unless `lock_requests` or `shards::placement` does.
+    pub(crate) fn note_history(&mut self, text: &[u8], traits: Flags) {
+        if self.context.route().to == Endpoint::Write && !self.shards.is_distributed() {
+            self.moves.history.note(text, traits);
+        }
     }
 }
 

@@ -14,44 +14,45 @@ use crate::session::routing::router_settings::raise;
 use crate::session::statements;
 
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
-use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
+use crate::session::upstream::{Message, Plan, Planner};
+use crate::wire::messages::{second_text, split_text};
 
 /// A request with one of these traits may call a function, or starts a transaction that may.
 const MAY_CALL: Flags = Flags::CALLS.with(Flags::MAY_HOLD).with(Flags::BEGIN);
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a Query, of which `text` may be only the beginning. Returns `None` if it continues as usual.
-    pub(crate) fn route_query(&mut self, text: &[u8], seen: Flags, length: usize) -> Option<Step> {
+    pub(crate) fn route_query(&mut self, text: &[u8], seen: Flags) -> Option<Plan> {
         if !self.may_be_off_primary() {
             return None;
         }
-        match text.len() + 1 < length {
-            true => self.route_call(seen, None, length),
-            false => self.route_call(seen, Some(text), length),
+        match text.len() + 1 < self.message.length {
+            true => self.route_call(seen, None),
+            false => self.route_call(seen, Some(text)),
         }
     }
 
     /// Handles a FunctionCall or a message of the extended protocol. Returns `None` if it continues as usual.
-    pub(crate) fn route_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+    pub(crate) fn route_message(&mut self) -> Option<Plan> {
+        let Message { tag, length, .. } = self.message;
         if !self.may_be_off_primary() || !matches!(tag, b'F' | b'P' | b'B' | b'D' | b'C') {
             return None;
         }
-        let head = self.received(self.at, length);
+        let head = self.message.received();
         if tag == b'F' {
             if head.len() < 4 {
-                return (length >= 4).then_some(Step::More);
+                return (length >= 4).then_some(Plan::AwaitInput);
             }
-            return self.route_call(Flags::default(), None, length);
+            return self.route_call(Flags::default(), None);
         }
         if !self.client.inbox.is_batch_open() {
             if tag == b'P' && head.len() < length && length <= self.context.worker.query_bytes_max()
             {
-                return Some(Step::More);
+                return Some(Plan::AwaitInput);
             }
             let (needs_primary, traits) = self.scan_batch();
-            if let Some(step) = self.start_request(needs_primary, traits) {
-                return Some(step);
+            if let Some(plan) = self.start_request(needs_primary, traits) {
+                return Some(plan);
             }
         }
         if tag == b'B' && self.may_be_off_primary() {
@@ -74,7 +75,7 @@ impl Forwarder<'_, '_> {
         let is_unknown = effects.has(&[Effect::Unknown]) && effects.has(&[Effect::Volatile]);
         let prefers = match self.client.pacing.is_on_reader() {
             true => {
-                (is_unknown || statement.may_pin() || effects.has(&[Effect::Unlogged]))
+                (is_unknown || statement.may_pin() || effects.has(&[Effect::Unreplicated]))
                     && !traits.has(Flags::MAY_HOLD.with(Flags::SETS_UNNAMED))
             }
             false => is_unknown,
@@ -90,12 +91,12 @@ impl Forwarder<'_, '_> {
     }
 
     /// Handles a Query or FunctionCall.
-    fn route_call(&mut self, traits: Flags, text: Option<&[u8]>, length: usize) -> Option<Step> {
+    fn route_call(&mut self, traits: Flags, text: Option<&[u8]>) -> Option<Plan> {
         if !self.client.inbox.is_batch_open()
-            && let Some(step) =
+            && let Some(plan) =
                 self.start_request(self.needs_primary(self.settings.effects.current()), traits)
         {
-            return Some(step);
+            return Some(plan);
         }
         if !self.takes_lock() || self.stays_on_primary() {
             match text {
@@ -105,7 +106,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         let sql = self.lock_refusal();
-        Some(self.replace_with_error(&sql, length))
+        Some(Plan::Refuse(sql))
     }
 
     fn route_bind(&mut self, name: &[u8]) {
@@ -123,9 +124,9 @@ impl Forwarder<'_, '_> {
 
     /// Whether the batch that starts here needs the primary, and its traits, as far as it has arrived.
     fn scan_batch(&self) -> (bool, Flags) {
-        let (mut at, mut all, mut replaces_unnamed) = (self.at, Flags::default(), false);
-        while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
-            let body = self.received(at, length);
+        let (mut all, mut replaces_unnamed) = (Flags::default(), false);
+        for message @ Message { tag, length, .. } in self.message.and_following() {
+            let body = message.received();
             let found = match tag {
                 b'P' => split_text(body).map(|(name, rest)| {
                     replaces_unnamed |= name.is_empty();
@@ -155,13 +156,12 @@ impl Forwarder<'_, '_> {
                 }
                 all |= traits;
             }
-            at += HEADER_BYTES + length;
         }
         (false, all)
     }
 
     /// Holds back the first message of a request if the session must move first.
-    fn start_request(&mut self, needs_primary: bool, traits: Flags) -> Option<Step> {
+    fn start_request(&mut self, needs_primary: bool, traits: Flags) -> Option<Plan> {
         let (state, is_idle) = (&*self.moves, self.server.status == b'I');
         if state.obstacle.is_some() || self.server.expected.is_copying() {
             return None;
@@ -177,10 +177,10 @@ impl Forwarder<'_, '_> {
             return None;
         }
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         self.moves.retries_on_primary &= !is_retry;
-        Some(self.stop_for(StopReason::Move(MoveAction::MoveToPrimary)))
+        Some(Plan::Stop(StopReason::Move(MoveAction::MoveToPrimary)))
     }
 
     /// The statement that raises the error for a lock request that cannot move.

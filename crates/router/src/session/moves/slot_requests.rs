@@ -8,23 +8,23 @@ use super::MoveAction;
 use crate::config::Endpoint;
 use crate::session::routing::router_settings::raise;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Plan, Planner};
 use crate::wire::messages::second_text;
 use crate::wire::request::messages_of;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a Query. Returns `None` if it continues as usual.
-    pub(crate) fn follow_query_slots(&mut self, text: &[u8], length: usize) -> Option<Step> {
+    pub(crate) fn follow_query_slots(&mut self, text: &[u8]) -> Option<Plan> {
         if !self.follows_slots() {
             return None;
         }
         let usage = slots::usage(text)?;
-        self.follow_slots(usage)
-            .or_else(|| Some(self.replace_with_error(&self.slot_refusal(usage)?, length)))
+        self.follow_slots(usage).or_else(|| Some(Plan::Refuse(self.slot_refusal(usage)?)))
     }
 
     /// Handles a message of the extended protocol. Returns `None` if it continues as usual.
-    pub(crate) fn follow_batch_slots(&mut self, tag: u8) -> Option<Step> {
+    pub(crate) fn follow_batch_slots(&mut self) -> Option<Plan> {
+        let tag = self.message.tag;
         if !matches!(tag, b'P' | b'B' | b'C') || !self.follows_slots() {
             return None;
         }
@@ -33,7 +33,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         let mut replaces_unnamed = false;
-        let usage = messages_of(&self.data[self.at..])
+        let usage = messages_of(self.message.input)
             .take(if is_open { 1 } else { usize::MAX })
             .take_while(|(tag, _)| !matches!(tag, b'S' | b'Q'))
             .filter_map(|(tag, body)| match tag {
@@ -58,7 +58,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Holds back the request until the session has tried to move.
-    fn follow_slots(&mut self, usage: SlotUse) -> Option<Step> {
+    fn follow_slots(&mut self, usage: SlotUse) -> Option<Plan> {
         let is_placed = match self.slot_node() {
             Some(node) => node == self.server.node(),
             None => usage != SlotUse::Creates,
@@ -67,12 +67,12 @@ impl Forwarder<'_, '_> {
             return None;
         }
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         if std::mem::replace(&mut self.moves.has_sought_slots, true) {
             return None;
         }
-        Some(self.stop_for(StopReason::Move(MoveAction::MoveToSlots)))
+        Some(Plan::Stop(StopReason::Move(MoveAction::MoveToSlots)))
     }
 
     fn slot_refusal(&self, usage: SlotUse) -> Option<String> {

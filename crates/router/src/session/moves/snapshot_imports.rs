@@ -9,51 +9,47 @@ use crate::route::snapshots;
 use crate::session::context::SessionContext;
 use crate::session::routing::router_settings::raise;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Plan, Planner};
 use crate::wire::messages::second_text;
 use crate::wire::request::messages_of;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a Query. Returns `None` if it continues as usual.
-    pub(crate) fn follow_query_snapshot(
-        &mut self,
-        text: &[u8],
-        seen: Flags,
-        length: usize,
-    ) -> Option<Step> {
+    pub(crate) fn follow_query_snapshot(&mut self, text: &[u8], seen: Flags) -> Option<Plan> {
         if !seen.has(Flags::UTILITY) || self.client.inbox.is_batch_open() {
             return None;
         }
         self.follow_snapshot(imported_snapshot(text)?)
-            .or_else(|| Some(self.replace_with_error(&self.snapshot_refusal()?, length)))
+            .or_else(|| Some(Plan::Refuse(self.snapshot_refusal()?)))
     }
 
     /// Handles a message that may start a batch. Returns `None` if it continues as usual.
-    pub(crate) fn follow_batch_snapshot(&mut self, tag: u8) -> Option<Step> {
+    pub(crate) fn follow_batch_snapshot(&mut self) -> Option<Plan> {
+        let tag = self.message.tag;
         if !matches!(tag, b'P' | b'B' | b'C') || self.client.inbox.is_batch_open() {
             return None;
         }
-        let id = messages_of(&self.data[self.at..])
+        let id = messages_of(self.message.input)
             .take_while(|(tag, _)| !matches!(tag, b'S' | b'Q'))
             .filter_map(|(tag, body)| (tag == b'P').then(|| second_text(body))?)
             .filter(|text| self.statements.parsed_traits(self.context, text).has(Flags::UTILITY))
             .find_map(imported_snapshot)?;
-        let step = self.follow_snapshot(id);
+        let plan = self.follow_snapshot(id);
         if let Some(refusal) = self.snapshot_refusal() {
             // After this error, the server skips the batch.
             self.run_once(&refusal);
         }
-        step
+        plan
     }
 
     /// Holds back the request until the snapshot has been located.
-    fn follow_snapshot(&mut self, id: String) -> Option<Step> {
+    fn follow_snapshot(&mut self, id: String) -> Option<Plan> {
         self.shards.note_snapshot_import();
         if self.routing.reading.only.is_some() || self.context.is_replication() {
             return None;
         }
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         let locks = &mut *self.moves;
         if locks.snapshot.is_some() {
@@ -63,7 +59,7 @@ impl Forwarder<'_, '_> {
             return None;
         }
         locks.snapshot = Some(Box::new(SnapshotImport { id, is_ambiguous: false }));
-        Some(self.stop_for(StopReason::Move(MoveAction::MoveToSnapshot)))
+        Some(Plan::Stop(StopReason::Move(MoveAction::MoveToSnapshot)))
     }
 
     fn snapshot_refusal(&self) -> Option<String> {

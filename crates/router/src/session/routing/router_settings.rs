@@ -26,8 +26,8 @@ use crate::session::split::SplitRouting;
 use crate::session::split::classify::Hint;
 use crate::session::statements::SessionStatements;
 use crate::session::statements::shared::{Statement, StatementInfo};
-use crate::session::upstream::Forwarder;
-use crate::wire::messages::{HEADER_BYTES, header, put_message, split_text};
+use crate::session::upstream::Planner;
+use crate::wire::messages::{HEADER_BYTES, header, split_text};
 
 /// A parsed value of one of the router's settings.
 pub(crate) enum SettingValue {
@@ -326,29 +326,17 @@ impl<'a> RequestScan<'a> {
     }
 }
 
-impl Forwarder<'_, '_> {
-    /// Handles a Query about the router's settings. Returns whether it was replaced.
-    pub(crate) fn own(&mut self, text: &[u8], length: usize) -> bool {
-        let Some(own) = statement::own(text) else { return false };
-        let Some(sql) = self.routing.own_sql(self.context, self.split, &own, self.server) else {
-            return false;
-        };
-        self.replace_query(&sql, length);
-        true
+impl Planner<'_, '_> {
+    /// Applies a Query about the router's settings. Returns the statement that the server runs instead, if any.
+    pub(crate) fn own_query(&mut self, text: &[u8]) -> Option<String> {
+        self.routing.own_sql(self.context, self.split, &statement::own(text)?, self.server)
     }
 
-    /// Handles a Parse of the unnamed statement. Returns whether it was replaced with a placeholder.
-    pub(crate) fn parse_own_unnamed(&mut self, text: &[u8], length: usize) -> bool {
+    /// Records the Parse of such an unnamed statement. Returns the body that the server gets instead, if any.
+    pub(crate) fn own_unnamed(&mut self, text: &[u8]) -> Option<Vec<u8>> {
         let StatementInfo { own, sent, .. } = facts(text);
         self.statements.unnamed.is_own(own, sent.as_deref());
-        let Some(body) = sent else { return false };
-        self.server.takes_unnamed(self.statements.unnamed.number());
-        self.server.expected.parse_unnamed();
-        let whole = HEADER_BYTES + length;
-        self.splice.drop(self.at, self.at + whole);
-        self.at += whole;
-        put_message(self.splice.output(), b'P', &[b"\0", &body]);
-        true
+        sent
     }
 }
 

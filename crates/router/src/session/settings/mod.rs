@@ -1,9 +1,7 @@
 //! The settings that follow a client between server connections, and the record of what may have changed them.
 
 mod custom;
-pub(super) mod leftover;
 pub(super) mod parameters;
-mod parse_context;
 mod placeholders;
 mod request_start;
 pub(super) mod unsaved;
@@ -17,6 +15,7 @@ use synapsedb_pg::sql::traits::Flags;
 use super::backend::proof::Proof;
 use super::context::SessionContext;
 use super::effects::SessionEffects;
+use super::pooling::parse_context::ParseState;
 use super::worker::Worker;
 use crate::servers::connection::{Connection, QueryError};
 use crate::servers::isolation::Claim;
@@ -24,7 +23,6 @@ use crate::servers::session_state::{self, SessionState};
 use crate::servers::settings::{COMMIT_SCOPE, Settings};
 use custom::CustomSettings;
 use parameters::ReportedParameters;
-use parse_context::ParseState;
 use placeholders::Placeholders;
 use unsaved::UnsavedState;
 

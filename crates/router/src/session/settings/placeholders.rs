@@ -19,7 +19,7 @@ use crate::session::effects::Examination;
 use crate::session::moves::MoveAction;
 use crate::session::statements::{self, SessionStatements};
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Plan, Planner};
 
 /// The custom parameters that exist in a session.
 #[derive(Default)]
@@ -231,32 +231,33 @@ impl Placeholders {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Holds back the first message of a request that could read another client's placeholder.
-    pub(crate) fn avoid_placeholders(&mut self, tag: u8) -> Option<Step> {
+    pub(crate) fn avoid_placeholders(&mut self) -> Option<Plan> {
+        let tag = self.message.tag;
         let state = &mut self.settings.placeholders;
         if !state.has_foreign || matches!(tag, b'X' | b'd' | b'c' | b'f') {
             return None;
         }
         if tag == b'S' || state.awaits_sync || self.client.inbox.is_batch_open() {
-            state.note_portal(&self.data[self.at..]);
+            state.note_portal(self.message.input);
             state.awaits_sync = tag != b'S' && (state.awaits_sync || matches!(tag, b'Q' | b'F'));
             return None;
         }
         // Only the responses to earlier requests show whether a transaction is open, and what they have set.
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         let (state, existing) = (&mut self.settings.placeholders, &self.server.placeholders);
         // The message may have been examined and held back before.
         state.forget_unconfirmed();
         state.has_foreign = !existing.iter().all(|name| state.has(name));
-        let (input, is_in_block) = (&self.data[self.at..], self.server.status != b'I');
+        let (input, is_in_block) = (self.message.input, self.server.status != b'I');
         let mut start = RequestStart::of(self.statements, input, is_in_block, false);
         if matches!(state.tolerance_of(&start), Tolerance::Only(names) if !existing.is_subset(&names))
         {
             (state.has_foreign, state.has_moved) = (false, true);
-            return Some(self.stop_for(StopReason::Move(MoveAction::ChangeConnection)));
+            return Some(Plan::Stop(StopReason::Move(MoveAction::ChangeConnection)));
         }
         start.setters.retain(|setter| existing.contains(&setter.name) && !state.has(&setter.name));
         state.unconfirmed = start.setters;

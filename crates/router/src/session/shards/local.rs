@@ -16,7 +16,7 @@ use crate::config::Endpoint;
 use crate::session::context::SessionContext;
 use crate::session::moves::history::EFFECTS;
 use crate::session::routing::Routing;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 use crate::wire::request::messages_of;
 
 /// Whether a transaction is on a shard owner to which it is not bound. The transaction leaves that owner before it
@@ -69,7 +69,7 @@ impl ShardState {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// The data access of the request that starts here, if the request is shard-local.
     pub(super) fn local_access(&mut self, catalog: &Catalog) -> Option<LocalAccess> {
         let level = self.settings.wanted().get("default_transaction_isolation");
@@ -132,7 +132,7 @@ impl Forwarder<'_, '_> {
     /// Whether the request that starts here reads at most by key, and leaves the transaction able to move.
     pub(super) fn may_run_on_visit(&self, demand: &Demand, access: Option<LocalAccess>) -> bool {
         let is_plain = |traits: Flags| traits.has(Flags::BEGIN) || !traits.has(EFFECTS);
-        let input = &self.data[self.at..];
+        let input = self.message.input;
         let only_prepares = || {
             messages_of(input)
                 .find(|(tag, _)| !b"PDC".contains(tag))
@@ -158,7 +158,7 @@ impl Forwarder<'_, '_> {
     }
 
     fn request(&self) -> Option<Executions<'_>> {
-        Request::of(self.statements, &self.data[self.at..])?
+        Request::of(self.statements, self.message.input)?
             .executions(&self.context.worker.shard_statements, self.shards.catalog.as_ref()?)
     }
 }

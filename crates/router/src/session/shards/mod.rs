@@ -7,6 +7,7 @@ pub(super) mod bind;
 pub(super) mod cache;
 mod demand;
 mod local;
+mod module;
 mod permit;
 mod placement;
 mod plans;
@@ -36,6 +37,7 @@ use synapsedb_pg::sql::{commits, targets};
 use super::commit::violation::Repetitions;
 use super::context::SessionContext;
 use local::Visit;
+pub(super) use module::Sharding;
 use remote::Wait;
 
 /// The SQLSTATE of the message with which the server reports that a transaction needs votes, or, if the message

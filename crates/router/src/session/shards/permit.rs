@@ -10,7 +10,7 @@ use super::ShardState;
 use super::bind::Parameters;
 use crate::servers::connection::{Connection, RoutinePlans};
 use crate::session::statements::shared::StatementInfo;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 use crate::wire::messages::{self, error_field, with_error_field};
 
 /// The start of the message of `synapsedb.reject_unplanned()`.
@@ -64,7 +64,7 @@ impl ShardState {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     pub(crate) fn send_shard_preamble(&mut self) {
         let Some(preamble) = self.shards.message.remote.preamble.take() else { return };
         if !preamble.covers_routines {

@@ -18,15 +18,16 @@ use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
 use crate::session::statements;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
-use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
+use crate::session::upstream::{Message, Plan, Planner};
+use crate::wire::messages::{second_text, split_text};
 
 /// The maximum number of first statements that a worker caches for transactions that needed the primary.
 const REMEMBERED_MAX: usize = 10_000;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a message. Returns `None` if it continues as usual.
-    pub(crate) fn place_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+    pub(crate) fn place_message(&mut self) -> Option<Plan> {
+        let Message { tag, length, .. } = self.message;
         if tag == b'E' && !std::mem::replace(&mut self.shards.message.has_noted_execute, true) {
             self.shards.row_locks.note_execute();
         }
@@ -48,25 +49,25 @@ impl Forwarder<'_, '_> {
         let catalog = self.shards.catalog.clone()?;
         let examined =
             if tag == b'Q' { QUERY_BYTES_MAX } else { self.context.worker.query_bytes_max() };
-        if self.received(self.at, length).len() < length.min(examined) {
-            return Some(Step::More);
+        if self.message.received().len() < length.min(examined) {
+            return Some(Plan::AwaitInput);
         }
         if is_first && self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         if is_first && let Some(wait) = self.placement_wait(&catalog) {
-            return Some(self.stop_for(StopReason::Placement(wait)));
+            return Some(Plan::Stop(StopReason::Placement(wait)));
         }
-        if let Some(wait) = self.lock_wait(tag, length) {
-            return Some(self.stop_for(StopReason::Placement(wait)));
+        if let Some(wait) = self.lock_wait() {
+            return Some(Plan::Stop(StopReason::Placement(wait)));
         }
         if std::mem::replace(&mut self.shards.message.stage, Stage::Recorded) == Stage::Recorded {
             return None;
         }
         let refusal = self.shards.message.refusal.take();
-        let refusal = refusal.or_else(|| self.note_execution(&catalog, tag, length))?;
+        let refusal = refusal.or_else(|| self.note_execution(&catalog))?;
         if matches!(tag, b'Q' | b'F') {
-            return Some(self.replace_with_error(&refusal, length));
+            return Some(Plan::Refuse(refusal));
         }
         // After this error, the server skips the message.
         self.run_once(&refusal);
@@ -166,13 +167,13 @@ impl Forwarder<'_, '_> {
     /// The demand of the request that starts here, as far as it has arrived.
     fn scan_request(&mut self, catalog: &Arc<Catalog>) -> Demand {
         let cache = &self.context.worker.shard_statements;
-        let (mut demand, mut at, mut parsed) = (Demand::default(), self.at, Vec::new());
+        let (mut demand, mut parsed) = (Demand::default(), Vec::new());
         let ends_block =
             |parse: &[u8]| self.context.worker.traits(statements::text(parse)).has(Flags::END);
         demand.key = self.shard_key().map(<[u8]>::to_vec);
-        while let Some(Ok(Some((tag, length)))) = self.data.get(at..).map(header) {
-            let body = self.received(at, length);
-            match tag {
+        for message in self.message.and_following() {
+            let body = message.received();
+            match message.tag {
                 b'Q' => {
                     self.shards.note_channels(self.context, statements::text(body));
                     demand.add(cache, catalog, statements::text(body), &Parameters::default());
@@ -197,7 +198,6 @@ impl Forwarder<'_, '_> {
                 b'S' | b'F' => break,
                 _ => {}
             }
-            at += HEADER_BYTES + length;
         }
         demand.reads = true;
         demand
@@ -222,9 +222,10 @@ impl Forwarder<'_, '_> {
     }
 
     /// Records what a message executes. Returns the statement that refuses it, if any.
-    fn note_execution(&mut self, catalog: &Arc<Catalog>, tag: u8, length: usize) -> Option<String> {
+    fn note_execution(&mut self, catalog: &Arc<Catalog>) -> Option<String> {
+        let Message { tag, length, .. } = self.message;
         let cache = &self.context.worker.shard_statements;
-        let (body, mut demand) = (self.received(self.at, length), Demand::without_routing());
+        let (body, mut demand) = (self.message.received(), Demand::without_routing());
         let (text, parameters) = match tag {
             b'Q' => (statements::text(body), Parameters::default()),
             b'B' => (

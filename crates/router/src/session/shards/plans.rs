@@ -10,7 +10,7 @@ use synapsedb_cross_shard::{Analysis, PlanRequest};
 use super::ShardState;
 use super::bind::Parameters;
 use super::remote::Stop;
-use crate::session::upstream::{Forwarder, Step};
+use crate::session::upstream::{Plan, Planner};
 use crate::wire::messages::{error_field, put_message, with_error_field};
 
 /// The plans for the current message.
@@ -43,7 +43,7 @@ impl ShardState {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// The resolved analysis of the statement with this number; `None` if it has no plan. `is_private` means that the
     /// session may have objects that the router's catalog lacks.
     pub(super) fn resolved(
@@ -72,12 +72,12 @@ impl Forwarder<'_, '_> {
         self.run_once_with(&begin, &[0; 2], &[0; 6]);
         self.run_once_with(&explain, &types, &values);
         self.run_once_with(&end, &[0; 2], &[0; 6]);
-        if self.data[self.at] == b'B' {
+        if self.message.tag == b'B' {
             self.client.inbox.set_batch_open(true);
         } else if self.server.status == b'I' {
             self.end_hidden_transaction();
         }
-        put_message(self.splice.output(), b'H', &[]);
+        put_message(&mut self.inserted, b'H', &[]);
         self.client.retry.forbid();
         self.commit.scope.start_probe();
         Err(Stop::Plan)
@@ -85,15 +85,18 @@ impl Forwarder<'_, '_> {
 
     /// Ends a Query for which the client has received the error of EXPLAIN. This must precede any other handling of the
     /// message, because the server ignores the router's own queries too until it receives a Sync.
-    pub(crate) fn skip_failed_query(&mut self, tag: u8, length: usize) -> Option<Step> {
-        if tag != b'Q' || !self.shards.awaits_plan() || !self.server.expected.is_skipping() {
+    pub(crate) fn skip_failed_query(&mut self) -> Option<Plan> {
+        if self.message.tag != b'Q'
+            || !self.shards.awaits_plan()
+            || !self.server.expected.is_skipping()
+        {
             return None;
         }
-        put_message(self.splice.output_at(self.at), b'S', &[]);
+        put_message(&mut self.inserted, b'S', &[]);
         self.commit.requests.query();
         self.statements.query_sent(self.client, self.commit, self.server);
         // Otherwise the ReadyForQuery would be attributed to a later Sync of the client.
         self.client.pacing.pause_after_request();
-        Some(self.drop_message(length))
+        Some(Plan::Skip)
     }
 }

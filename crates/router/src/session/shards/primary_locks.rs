@@ -19,7 +19,7 @@ use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
 use crate::session::routing::Routing;
 use crate::session::statements;
-use crate::session::upstream::Forwarder;
+use crate::session::upstream::Planner;
 use crate::wire::messages::put_message;
 
 const FUNCTIONS: [&str; 2] = ["pg_try_advisory_xact_lock", "pg_try_advisory_xact_lock_shared"];
@@ -153,9 +153,10 @@ impl ShardState {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Makes a Query or Bind wait if it tries to take a lock on an owner other than the primary.
-    pub(super) fn lock_wait(&mut self, tag: u8, length: usize) -> Option<ShardWait> {
+    pub(super) fn lock_wait(&mut self) -> Option<ShardWait> {
+        let tag = self.message.tag;
         let (cluster, database) = (self.context.cluster(), &self.context.account.database);
         if !self.settings.effects.current().effects.has(&[Effect::AdvisoryLock])
             || !matches!((tag, &self.shards.message.lock), (b'Q' | b'B', Attempt::None))
@@ -164,7 +165,7 @@ impl Forwarder<'_, '_> {
         {
             return None;
         }
-        let body = self.body(length)?;
+        let body = self.message.body()?;
         let parse = if tag == b'Q' { body } else { self.statements.bound_statement(body) };
         let text = statements::text(parse);
         let parts = result_query(text)?;

@@ -24,8 +24,8 @@ use crate::session::commit::interception::QUERY_BYTES_MAX;
 use crate::session::routing::router_settings::raise;
 use crate::session::statements;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, Step};
-use crate::wire::messages::{HEADER_BYTES, header, second_text, split_text};
+use crate::session::upstream::{Message, Plan, Planner};
+use crate::wire::messages::{second_text, split_text};
 
 /// The statements that take no snapshot.
 const WITHOUT_SNAPSHOT: &str = "abort begin checkpoint commit end fetch listen lock move notify release reset \
@@ -61,9 +61,10 @@ fn needs_permit(statement: &[u8]) -> bool {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Handles a message. Returns `None` if it continues as usual.
-    pub(crate) fn reach_shards(&mut self, tag: u8, length: usize) -> Option<Step> {
+    pub(crate) fn reach_shards(&mut self) -> Option<Plan> {
+        let Message { tag, length, .. } = self.message;
         if !matches!(tag, b'Q' | b'P' | b'B' | b'F') || self.shards.message.remote.is_done {
             return None;
         }
@@ -71,10 +72,10 @@ impl Forwarder<'_, '_> {
         let is_long_examined = tag == b'Q' && self.intercepts();
         let examined =
             if is_long_examined { QUERY_BYTES_MAX } else { self.context.worker.query_bytes_max() };
-        if self.received(self.at, length).len() < length.min(examined) {
-            return Some(Step::More);
+        if self.message.received().len() < length.min(examined) {
+            return Some(Plan::AwaitInput);
         } else if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         if self.shards.awaits_plan() {
             self.commit.scope.message_done();
@@ -86,25 +87,23 @@ impl Forwarder<'_, '_> {
         let mut error = self.shards.message.remote.failure.take();
         let outcome = match error {
             Some(_) => Ok(()),
-            None if tag == b'F' => {
-                check_fast_path(self.received(self.at, length)).map_err(Stop::from)
-            }
+            None if tag == b'F' => check_fast_path(self.message.received()).map_err(Stop::from),
             None if length > examined && tag != b'B' => Err(Refusal::unreadable().into()),
-            None => self.examine_message(&schema, tag, length),
+            None => self.examine_message(&schema),
         };
         match outcome {
             Ok(()) => {}
             Err(Stop::Wait(wait)) => {
-                return Some(self.stop_for(StopReason::Placement(ShardWait::Remote(wait))));
+                return Some(Plan::Stop(StopReason::Placement(ShardWait::Remote(wait))));
             }
-            Err(Stop::Plan) => return Some(self.wait()),
+            Err(Stop::Plan) => return Some(Plan::Wait),
             Err(Stop::Refuse(refusal)) => {
                 error = Some(raise(refusal.sqlstate, &refusal.message, NOT_EXECUTED, refusal.hint));
             }
         }
         self.shards.message.remote.is_done = true;
         if matches!(tag, b'Q' | b'F') {
-            return Some(self.replace_with_error(&error?, length));
+            return Some(Plan::Refuse(error?));
         }
         // After this error, the server skips the message.
         self.run_once(&error?);
@@ -113,11 +112,11 @@ impl Forwarder<'_, '_> {
 
     /// The shards that the first statement of this request reads, if it writes none and its node lacks some.
     pub(super) fn shards_to_read(&mut self, schema: &Arc<Schema>) -> Option<ShardSet> {
-        let (mut at, mut parsed) = (self.at, None);
+        let (mut messages, mut parsed) = (self.message.and_following(), None);
         let (parse, bind) = loop {
-            let (tag, length) = header(self.data.get(at..)?).ok()??;
-            let body = self.received(at, length);
-            match tag {
+            let message = messages.next()?;
+            let body = message.received();
+            match message.tag {
                 b'Q' => break (body, &[][..]),
                 b'P' => parsed = split_text(body),
                 b'B' => {
@@ -130,7 +129,6 @@ impl Forwarder<'_, '_> {
                 b'S' => return None,
                 _ => {}
             }
-            at += HEADER_BYTES + length;
         };
         let statement = commits::full_texts(statements::text(parse))
             .find(|statement| takes_snapshot(statement))?;
@@ -192,13 +190,9 @@ impl Forwarder<'_, '_> {
         )
     }
 
-    fn examine_message(
-        &mut self,
-        schema: &Arc<Schema>,
-        tag: u8,
-        length: usize,
-    ) -> Result<(), Stop> {
-        let body = self.received(self.at, length);
+    fn examine_message(&mut self, schema: &Arc<Schema>) -> Result<(), Stop> {
+        let Message { tag, length, .. } = self.message;
+        let body = self.message.received();
         let parse: Cow<'_, [u8]> = match tag {
             b'Q' => body.into(),
             b'P' => split_text(body).unwrap_or_default().1.into(),
@@ -269,7 +263,7 @@ impl Forwarder<'_, '_> {
             statements: Vec::new(),
             // In PostgreSQL 18, an Execute starts an implicit transaction block, which a Query would leave open.
             shares_transaction: writes
-                || self.data[self.at] != b'Q'
+                || self.message.tag != b'Q'
                     && all.len() == 1
                     && first.analysis.is_query
                     && !matches!(&*verb(text), "call" | "do"),
@@ -378,7 +372,7 @@ impl Forwarder<'_, '_> {
     fn can_precede(&self, text: &[u8]) -> bool {
         let starts_block =
             || self.server.status == b'I' && matches!(&*verb(text), "begin" | "start");
-        self.data[self.at] != b'Q'
+        self.message.tag != b'Q'
             || !self.client.inbox.is_batch_open()
                 && !self.has_failed()
                 && (!self.context.worker.traits(text).has(Flags::SEVERAL)

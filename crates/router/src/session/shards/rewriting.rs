@@ -8,8 +8,7 @@ use synapsedb_cross_shard::{Agreement, Analysis, Circumstances, Execution, Needs
 
 use super::has_lock_sessions;
 use super::remote::{Stop, Wait};
-use crate::session::upstream::Forwarder;
-use crate::wire::messages::HEADER_BYTES;
+use crate::session::upstream::Planner;
 
 /// From this attempt on, outdated borrowed rows cause a refusal. Locks taken in advance do not prevent new rows.
 const ATTEMPTS_MAX: u32 = 10;
@@ -37,7 +36,7 @@ fn with_setting(name: &str, value: &str, expressions: &str) -> String {
     format!(", {}{expressions}, {}", setting(name, value), setting(name, ""))
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Rewrites the first statement, which `execution` describes. Returns the statement that borrows rows, and the
     /// numbers of its parameters.
     pub(super) fn rewrite(
@@ -50,7 +49,7 @@ impl Forwarder<'_, '_> {
         let writes = statements.iter().any(|it| !it.needs.written.is_empty());
         let (reads, first_writes) = (!first.needs.read.is_empty(), !first.needs.written.is_empty());
         let has_portal_name =
-            self.data[self.at] == b'B' && self.data.get(self.at + HEADER_BYTES) != Some(&0);
+            self.message.tag == b'B' && self.message.received().first() != Some(&0);
         let (mut used, mut sql) = (Vec::new(), String::new());
         let agreement = self.agreement(first, execution, has_portal_name, &mut used);
         let borrows_at_cut = matches!(agreement, Agreement::Held | Agreement::Restricted { .. });

@@ -1,15 +1,12 @@
 //! A session's prepared statements, and the hidden statements that precede a client's statement.
 
+pub(super) mod description;
 pub(super) mod handover;
-mod inherited_plans;
-mod literals;
 pub(super) mod named;
 mod preamble;
-mod prepare;
-pub(super) mod revalidation;
+mod references;
 pub(crate) mod shared;
 pub(super) mod signature;
-mod statement_names;
 mod unnamed;
 
 use synapsedb_pg::sql::traits::{Flags, contains};
@@ -21,9 +18,9 @@ use super::statements;
 use crate::servers::connection::Connection;
 use crate::servers::pending_responses::StatementId;
 use crate::wire::messages::{second_text, split_text};
+use description::Descriptions;
 use named::ClientStatements;
 use preamble::PreambleState;
-use revalidation::Revalidation;
 use shared::NAME_PREFIX;
 use unnamed::UnnamedStatement;
 
@@ -32,16 +29,16 @@ pub(crate) struct SessionStatements {
     pub(super) named: ClientStatements,
     pub(super) unnamed: UnnamedStatement,
     pub(super) preamble: PreambleState,
-    pub(super) revalidation: Revalidation,
+    pub(super) descriptions: Descriptions,
     /// The request that began the latest checkout executes nothing.
     pub(super) is_only_preparing: bool,
 }
 
 impl SessionStatements {
     pub(super) fn new(pid: u32) -> Self {
-        let (named, preamble, revalidation) = Default::default();
+        let (named, preamble, descriptions) = Default::default();
         let unnamed = UnnamedStatement::of(pid);
-        Self { named, unnamed, preamble, revalidation, is_only_preparing: false }
+        Self { named, unnamed, preamble, descriptions, is_only_preparing: false }
     }
 
     /// The text and the traits of a prepared statement.

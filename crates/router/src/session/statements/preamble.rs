@@ -14,12 +14,12 @@ use synapsedb_pg::sql::maintenance::{self, Maintenance};
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{schema_lock, session_scope};
 
-use super::inherited_plans::DISCARD_PLANS;
 use crate::config::Endpoint;
 use crate::servers::connection::Connection;
-use crate::session::commit::endpoint_marker::Plan;
+use crate::session::commit::endpoint_marker::MarkerPlan;
+use crate::session::pooling::inherited_plans::DISCARD_PLANS;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{Forwarder, NOBODY, Step};
+use crate::session::upstream::{NOBODY, Plan, Planner};
 use crate::wire::messages::{error_field, put_message, second_text, with_error_field};
 
 const LOCK_SCHEMA: &str = include_str!("lock_schema.sql");
@@ -32,13 +32,13 @@ pub(crate) struct PreambleState {
     /// The preamble was sent, and no Sync follows it.
     lacks_sync: bool,
     /// The router has put DISCARD PLANS inside the Query, and must hide its tag.
-    pub(super) is_inline: bool,
+    pub(crate) is_inline: bool,
     /// That command has run, so the position of an error includes its length.
     is_shifted: bool,
     /// That command starts the Query, so the position of a syntax error includes its length too.
     is_prefixed: bool,
     /// The transaction has a snapshot, and may have deferred triggers.
-    pub(super) may_have_triggers: bool,
+    pub(crate) may_have_triggers: bool,
 }
 
 #[derive(Default)]
@@ -95,11 +95,11 @@ impl PreambleState {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Determines the preamble of a Query. Returns false if the Query must wait for earlier responses.
     pub(crate) fn plan_preamble(&mut self, text: &[u8], seen: Flags) -> bool {
         let mut preamble = self.preamble_of(text, seen);
-        if self.discards_plans(text, seen) {
+        if self.mode.discards_plans(self, text, seen) {
             preamble.get_or_insert_default().statements.push(DISCARD_PLANS.to_owned());
         }
         if self.shards.preamble_shares_transaction().is_some() {
@@ -111,11 +111,11 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends the preamble of a Query, after whatever `plan` has sent.
-    pub(crate) fn send_preamble(&mut self, plan: Plan) {
+    pub(crate) fn send_preamble(&mut self, plan: MarkerPlan) {
         let Some(preamble) = self.statements.preamble.due.take() else { return };
         self.completion.maintenance.sent(preamble.maintenance);
         let in_block = self.server.status == b'T'
-            || matches!(plan, Plan::Wrapper { .. })
+            || matches!(plan, MarkerPlan::Wrapper { .. })
             || self.commit.wrapper.is_hidden_for_scope();
         let shares_transaction = self.shards.preamble_shares_transaction();
         if self.client.inbox.is_batch_open()
@@ -133,7 +133,7 @@ impl Forwarder<'_, '_> {
             return;
         }
         self.run_all(&preamble.statements, !in_block && shares_transaction != Some(true));
-        put_message(self.splice.output(), b'C', &[b"S", NOBODY, b"\0"]);
+        put_message(&mut self.inserted, b'C', &[b"S", NOBODY, b"\0"]);
         self.server.expected.fence();
         self.statements.preamble.lacks_sync = true;
         // After an error, the server would skip the following requests too.
@@ -141,21 +141,22 @@ impl Forwarder<'_, '_> {
     }
 
     /// Sends the preamble of a Parse or Bind. Returns `None` if the message continues as usual.
-    pub(crate) fn precede_message(&mut self, tag: u8, length: usize) -> Option<Step> {
+    pub(crate) fn precede_message(&mut self) -> Option<Plan> {
+        let tag = self.message.tag;
         let (text, traits) = match tag {
             // The server analyzes the query of CREATE TABLE AS when it parses the statement.
             b'P' => {
-                let text = second_text(self.body(length)?)?;
+                let text = second_text(self.message.body()?)?;
                 let mut traits = self.statements.parsed_traits(self.context, text);
                 traits.remove(Flags::MAINTAINS);
                 (text, traits)
             }
-            b'B' => self.statements.prepared_text(second_text(self.received(self.at, length))?)?,
+            b'B' => self.statements.prepared_text(second_text(self.message.received())?)?,
             _ => return None,
         };
         let shares_transaction = self.shards.preamble_shares_transaction();
         let mut preamble = self.preamble_of(text, traits);
-        let discards = tag == b'B' && self.discards_plans(text, traits);
+        let discards = tag == b'B' && self.mode.discards_plans(self, text, traits);
         if discards {
             preamble.get_or_insert_default().statements.push(DISCARD_PLANS.to_owned());
         }
@@ -164,7 +165,7 @@ impl Forwarder<'_, '_> {
             !preamble.maintenance.is_empty() || discards && session_scope::is_maintenance(text);
         let must_be_first = maintains || Shape::of(text).runs_routine;
         if self.is_busy() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         self.completion.maintenance.sent(preamble.maintenance);
         let (in_block, is_first) =
@@ -186,12 +187,12 @@ impl Forwarder<'_, '_> {
     }
 
     /// Makes a message wait for the replication of a database. Returns `None` if it continues as usual.
-    pub(crate) fn wait_for_database(&mut self, tag: u8, length: usize) -> Option<Step> {
-        let text = match tag {
+    pub(crate) fn wait_for_database(&mut self) -> Option<Plan> {
+        let text = match self.message.tag {
             _ if self.completion.databases.has_waited() => return None,
-            b'Q' => self.body(length).and_then(|body| body.strip_suffix(b"\0")),
+            b'Q' => self.message.body().and_then(|body| body.strip_suffix(b"\0")),
             b'B' if self.settings.traits().has(Flags::WRITES) || self.server.status == b'I' => {
-                second_text(self.received(self.at, length))
+                second_text(self.message.received())
                     .and_then(|name| Some(self.statements.prepared_text(name)?.0))
             }
             b'F' => None,
@@ -203,7 +204,7 @@ impl Forwarder<'_, '_> {
             text.unwrap_or_default(),
         )?;
         self.stop = (!self.is_busy()).then_some(StopReason::Database(wait));
-        Some(self.wait())
+        Some(Plan::Wait)
     }
 
     /// Commits the preceding hidden statements without the warning of a lone COMMIT.

@@ -11,12 +11,12 @@ use synapsedb_pg::sql::has_clock_literal;
 use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::literals::Literals;
 use super::signature::Signature;
 use crate::route::schema_version::SchemaVersion;
 use crate::servers::account::Account;
 use crate::servers::pending_responses::StatementId;
 use crate::servers::settings::Settings;
+use crate::session::pooling::literals::Literals;
 use crate::session::split::classify::Classification;
 
 /// The names of the router's prepared statements begin with this.
@@ -94,7 +94,7 @@ impl Statement {
     }
 
     /// Records a signature, unless one is known.
-    pub(super) fn note_signature(&self, account: &Rc<Account>, signature: &Rc<Signature>) {
+    pub(crate) fn note_signature(&self, account: &Rc<Account>, signature: &Rc<Signature>) {
         if self.signature(account).is_none() {
             let mut signatures = self.signatures.borrow_mut();
             signatures.retain(|(account, _)| account.strong_count() > 0);

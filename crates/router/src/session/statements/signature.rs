@@ -17,7 +17,7 @@ pub(crate) struct Signature {
     /// Zero for a type that is not built in.
     parameters: Vec<[u8; 4]>,
     /// The name, type, size and type modifier of each column.
-    pub(super) columns: Vec<u8>,
+    pub(crate) columns: Vec<u8>,
     /// The OIDs of the column types that are not built in, by the identity of the server's data.
     user_types: RefCell<Vec<(String, Vec<[u8; 4]>)>>,
 }
@@ -26,15 +26,12 @@ impl Signature {
     /// From the bodies of a ParameterDescription and of the RowDescription or NoData that follows it.
     pub(crate) fn new(parameters: &[u8], row: &[u8], server: Option<&str>) -> Self {
         let mut types = Vec::new();
-        let (mut rest, mut columns) = (row.get(2..).unwrap_or_default(), Vec::new());
-        while let Some((name, after)) = split_text(rest)
-            && let Some((fields, after)) = after.split_first_chunk::<18>()
-        {
-            let oid = [fields[6], fields[7], fields[8], fields[9]];
+        let mut columns = Vec::new();
+        for (name, fields) in columns_of(row) {
+            let oid = type_of(fields);
             let r#type = portable(oid);
             types.extend((r#type != oid).then_some(oid));
             columns.extend([name, b"\0", &r#type, &fields[10..16]].concat());
-            rest = after;
         }
         let server = server.filter(|_| !types.is_empty());
         Self {
@@ -73,7 +70,24 @@ impl Signature {
     }
 }
 
-fn oids(list: &[u8]) -> &[[u8; 4]] {
+/// The name and the fixed fields of each column in the body of a RowDescription.
+pub(crate) fn columns_of(row: &[u8]) -> impl Iterator<Item = (&[u8], &[u8; 18])> {
+    let mut rest = row.get(2..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let (name, after) = split_text(rest)?;
+        let (fields, after) = after.split_first_chunk()?;
+        rest = after;
+        Some((name, fields))
+    })
+}
+
+/// The OID of the type in the fixed fields of a column.
+pub(crate) fn type_of(fields: &[u8; 18]) -> [u8; 4] {
+    [fields[6], fields[7], fields[8], fields[9]]
+}
+
+/// The OIDs that follow their count.
+pub(crate) fn oids(list: &[u8]) -> &[[u8; 4]] {
     list.get(2..).unwrap_or_default().as_chunks().0
 }
 

@@ -2,7 +2,7 @@
 
 use synapsedb_core::state::Level;
 
-use super::Forwarder;
+use super::Planner;
 
 /// The start of the query with which `pg_dump` reads one sequence. The sequence's name follows.
 const ONE: &[u8] = b"SELECT last_value, is_called FROM ";
@@ -10,7 +10,7 @@ const ONE: &[u8] = b"SELECT last_value, is_called FROM ";
 const ALL: &[u8] =
     b"last_value, is_called FROM pg_catalog.pg_sequence, pg_get_sequence_data(seqrelid) ORDER BY seqrelid;";
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Rewrites a query of `pg_dump` that reads sequences.
     pub(super) fn with_cluster_positions(&self, text: &[u8]) -> Option<Vec<u8>> {
         if self.context.entry.client.application != "pg_dump" {

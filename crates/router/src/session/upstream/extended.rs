@@ -1,21 +1,144 @@
-//! Forwards Parse, Bind, Describe and Close.
+//! Plans Parse, Bind, Describe and Close.
 
+use synapsedb_pg::sql::commits::Shape;
+use synapsedb_pg::sql::statement::OwnStatement;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::{Forwarder, NAMES_BYTES_MAX, Step};
+use super::message::BindNames;
+use super::plan::{Plan, Planner};
 use crate::servers::account::add;
 use crate::session::commit::endpoint_marker::{prepared_shape, unknown_shape};
+use crate::session::statements::shared::NAME_PREFIX;
 use crate::session::{split, statements};
-use crate::wire::messages::{Failure, HEADER_BYTES, split_text, violation};
+use crate::wire::messages::{Failure, put_message, split_text, violation};
 
 /// The longest Describe or Close message.
 const SHORT_BYTES_MAX: usize = 16 * 1024;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
+    pub(super) fn parse(&mut self) -> Result<Plan, Failure> {
+        self.client.inbox.set_batch_open(true);
+        if self.message.length > self.context.worker.query_bytes_max() {
+            return self.long_parse();
+        }
+        let Some(body) = self.message.body() else { return Ok(Plan::AwaitInput) };
+        let Some((name, rest)) = split_text(body) else {
+            // The server reports the malformed message.
+            self.server.expected.parse_unnamed();
+            return Ok(Plan::Forward);
+        };
+        add(&self.context.account.counters.parses, 1);
+        self.mode.check_parse(self, rest)?;
+        Ok(match name {
+            b"" => self.parse_unnamed(rest),
+            _ if self.must_wait_for(name) => Plan::Wait,
+            _ => self.mode.parse_named(self, name, rest),
+        })
+    }
+
+    fn parse_unnamed(&mut self, rest: &[u8]) -> Plan {
+        let (worker, text) = (&self.context.worker, statements::text(rest));
+        let seen = self.statements.unnamed.parse(rest, || worker.traits(text));
+        self.note_text(text, seen);
+        let stand_in = seen.has(Flags::OWN).then(|| self.own_unnamed(text)).flatten();
+        self.server.takes_unnamed(self.statements.unnamed.number());
+        self.server.expected.parse_unnamed();
+        stand_in.map_or(Plan::Forward, |body| self.replace_with(b'P', &[b"\0", &body]))
+    }
+
+    pub(super) fn bind(&mut self) -> Result<Plan, Failure> {
+        self.client.inbox.set_batch_open(true);
+        match self.message.bind_names()? {
+            Some(names) if names.statement.is_empty() => Ok(self.bind_unnamed(names)),
+            Some(names) => self.bind_named(names),
+            // The server reports the malformed message.
+            None if self.message.has_head() => Ok(Plan::Forward),
+            None => Ok(Plan::AwaitInput),
+        }
+    }
+
+    fn bind_named(&mut self, names: BindNames<'_>) -> Result<Plan, Failure> {
+        if self.must_wait_for(names.statement) {
+            return Ok(Plan::Wait);
+        }
+        let Some(statement) = self.statements.named.get(names.statement).cloned() else {
+            if !self.mark_bind(names.portal, Flags::CALLS, unknown_shape()) {
+                return Ok(Plan::Wait);
+            }
+            return check_unknown_name(names.statement);
+        };
+        self.admit_statement(&statement)?;
+        let (text, traits) = (statements::text(&statement.body), statement.traits);
+        if !self.begin_bind(names, text, traits, prepared_shape(traits, || text)) {
+            return Ok(Plan::Wait);
+        }
+        let seen = self.note_use(text, traits);
+        if let Some(parse) = self.answer_to_bind(text, statement.own.as_ref()) {
+            return Ok(self.bind_other(names, &parse));
+        }
+        let Some(parse) = self.note_prepared(&statement.body, traits) else {
+            return Ok(self.mode.bind_named(self, names, statement, seen));
+        };
+        self.mode.check_rewritten(self, names.statement, statement);
+        Ok(self.bind_other(names, &parse))
+    }
+
+    fn bind_unnamed(&mut self, names: BindNames<'_>) -> Plan {
+        let unnamed = &self.statements.unnamed;
+        let (parse, traits, own) =
+            (unnamed.shared_body(), unnamed.traits(), unnamed.own().cloned());
+        let text = statements::text(&parse);
+        let (known, shape) = match parse.is_empty() {
+            // The text of a very long statement is not kept.
+            true => (Flags::CALLS, unknown_shape()),
+            false => (traits, prepared_shape(traits, || text)),
+        };
+        if !self.begin_bind(names, text, known, shape) {
+            return Plan::Wait;
+        }
+        // The statement may have been parsed in an earlier transaction.
+        self.settings.add_lexical_traits(text, traits);
+        self.completion.flow.note_statement(traits);
+        let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
+        if sets || !self.settings.effects.current().indirect_traits().is_empty() {
+            let seen = self.note_use(text, traits);
+            self.mode.note_text(self, text, seen);
+        }
+        let other =
+            self.answer_to_bind(text, own.as_ref()).or_else(|| self.note_prepared(&parse, traits));
+        if let Some(parse) = other {
+            return self.bind_other(names, &parse);
+        }
+        self.ensure_unnamed();
+        Plan::Forward
+    }
+
+    /// Inserts what must precede the Bind of a statement. Returns false if the Bind must wait.
+    fn begin_bind(
+        &mut self,
+        names: BindNames<'_>,
+        text: &[u8],
+        traits: Flags,
+        shape: Shape,
+    ) -> bool {
+        let may_continue = self.mark_bind(names.portal, traits, shape);
+        if may_continue {
+            self.client.pacing.note_deallocation(statements::may_drop(traits, || text));
+        }
+        may_continue
+    }
+
+    /// The Parse body of the statement that gives the router's own result or error for a Bind, if there is one.
+    fn answer_to_bind(&mut self, text: &[u8], own: Option<&OwnStatement>) -> Option<Vec<u8>> {
+        let sql = own
+            .and_then(|own| self.routing.own_sql(self.context, self.split, own, self.server))
+            .or_else(|| split::refusal(self.client, || text, self.settings.effects.current()))?;
+        Some([sql.as_bytes(), b"\0\0\0"].concat())
+    }
+
     /// Like [`note_statement`](Self::note_statement) for the current Bind, whose statement has this Parse body.
-    fn note_prepared(&mut self, parse: &[u8], traits: Flags, length: usize) -> Option<Vec<u8>> {
-        let bind = self.received(self.at, length);
-        let text = statements::text(parse);
+    fn note_prepared(&mut self, parse: &[u8], traits: Flags) -> Option<Vec<u8>> {
+        let (bind, text) = (self.message.received(), statements::text(parse));
         if traits.has(Flags::SETS_UNNAMED)
             && self.settings.custom.note_bound_names(text, traits, parse, bind)
         {
@@ -24,251 +147,82 @@ impl Forwarder<'_, '_> {
         if traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY)) {
             self.settings.placeholders.note_bind(self.context, self.server, parse, bind);
         }
-        let mut rewritten = self.note_statement(text, traits);
+        let rewritten = self.note_statement(text, traits);
         let current = rewritten.as_deref().unwrap_or(text);
         let references = self.references(current, traits);
-        if self.context.has_own_backend() {
-            self.note_references(&references);
-        } else if !references.is_empty() {
-            rewritten = Some(self.with_server_names(current, &references));
-        }
-        Some([&rewritten?, &parse[text.len()..]].concat())
+        let rewritten = self.mode.resolve_names(self, current, &references).or(rewritten)?;
+        Some([&rewritten, &parse[text.len()..]].concat())
     }
 
-    pub(super) fn parse(&mut self, length: usize) -> Result<Step, Failure> {
+    pub(super) fn describe_or_close(&mut self) -> Result<Plan, Failure> {
         self.client.inbox.set_batch_open(true);
-        if length > self.context.worker.query_bytes_max() {
-            return self.parse_long(length);
+        if self.message.length > SHORT_BYTES_MAX {
+            return Err(violation(format!("invalid message length {}", self.message.length)));
         }
-        let Some(body) = self.body(length) else { return Ok(Step::More) };
-        let Some((name, rest)) = split_text(body) else {
-            // The server reports the malformed message.
-            self.server.expected.parse_unnamed();
-            return Ok(self.pass(length));
-        };
-        let text = split_text(rest).map_or(rest, |(text, _)| text);
-        add(&self.context.account.counters.parses, 1);
-        if self.context.has_own_backend() {
-            self.admit_declared_types(rest)?;
-        }
-        if name.is_empty() {
-            let worker = &self.context.worker;
-            let seen = self.statements.unnamed.parse(rest, || worker.traits(text));
-            self.note_text(text, seen);
-            if seen.has(Flags::OWN) && self.parse_own_unnamed(text, length) {
-                return Ok(Step::Next);
-            }
-            self.server.takes_unnamed(self.statements.unnamed.number());
-            self.server.expected.parse_unnamed();
-            return Ok(self.pass(length));
-        }
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
-        }
-        Ok(match self.context.has_own_backend() {
-            true => self.pass_parse(name, rest, length),
-            false => self.parse_pooled(name, rest, length),
-        })
-    }
-
-    /// Forwards the Parse of a statement whose text is too long to be kept. The statement exists only on this server
-    /// connection, so the client keeps the connection from now on.
-    fn parse_long(&mut self, length: usize) -> Result<Step, Failure> {
-        if self.client.pacing.is_on_reader() {
-            // Such a statement would keep the session on a reader.
-            let max = self.context.worker.query_bytes_max();
-            let text = format!(
-                "Parse message of {length} bytes exceeds router.query_bytes_max ({max}) on a reader"
-            );
-            return Err(violation(text));
-        }
-        let Some(first) = self.received(self.at, length).first() else { return Ok(Step::More) };
-        if *first != 0 {
-            // The statement has the client's own name on the server.
-            self.settings.custom.note_unlisted();
-        }
-        self.too_long();
-        self.discard_before_unexamined(b'P', b"");
-        self.completion.note_unexamined(self.context, self.settings, &mut self.client.pacing);
-        self.statements.unnamed.clear();
-        self.server.unnamed = None;
-        if !self.context.has_own_backend() {
-            self.context.pin("a prepared statement longer than router.query_bytes_max");
-        }
-        self.server.expected.plain();
-        Ok(self.pass(length))
-    }
-
-    pub(super) fn bind(&mut self, length: usize) -> Result<Step, Failure> {
-        self.client.inbox.set_batch_open(true);
-        let begin = self.at + HEADER_BYTES;
-        let there = &self.data[begin..self.data.len().min(begin + length.min(NAMES_BYTES_MAX))];
-        let names = split_text(there)
-            .and_then(|(portal, rest)| split_text(rest).map(|(name, rest)| (portal, name, rest)));
-        let Some((portal, name, rest)) = names else {
-            if there.len() < length.min(NAMES_BYTES_MAX) {
-                return Ok(Step::More);
-            }
-            if length > NAMES_BYTES_MAX {
-                let text = format!("names in Bind message exceed {NAMES_BYTES_MAX} bytes");
-                return Err(violation(text));
-            }
-            // The server reports the malformed message.
-            return Ok(self.pass(length));
-        };
-        if name.is_empty() {
-            return Ok(self.bind_unnamed(portal, length, there.len() - rest.len()));
-        }
-        self.bind_named(portal, name, length, there.len() - rest.len())
-    }
-
-    /// Binds a named statement; the values start at this offset in the message's body.
-    fn bind_named(
-        &mut self,
-        portal: &[u8],
-        name: &[u8],
-        length: usize,
-        values: usize,
-    ) -> Result<Step, Failure> {
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
-        }
-        let Some(statement) = self.statements.named.get(name).cloned() else {
-            if !self.mark_bind(portal, Flags::CALLS, unknown_shape()) {
-                return Ok(self.wait());
-            }
-            self.refuse_our_names(name)?;
-            return Ok(self.pass(length));
-        };
-        self.admit_statement(&statement)?;
-        let shape = prepared_shape(statement.traits, || statements::text(&statement.body));
-        if !self.mark_bind(portal, statement.traits, shape) {
-            return Ok(self.wait());
-        }
-        let drops = statements::may_drop(statement.traits, || statements::text(&statement.body));
-        self.client.pacing.note_deallocation(drops);
-        let seen = self.note_use(statements::text(&statement.body), statement.traits);
-        let own = statement
-            .own
-            .as_ref()
-            .and_then(|own| self.routing.own_sql(self.context, self.split, own, self.server));
-        let text = || statements::text(&statement.body);
-        let refusal = || split::refusal(self.client, text, self.settings.effects.current());
-        if let Some(sql) = own.or_else(refusal) {
-            self.bind_own(portal, &sql, length, values);
-            return Ok(Step::Next);
-        }
-        if let Some(parse) = self.note_prepared(&statement.body, statement.traits, length) {
-            if !self.context.has_own_backend() {
-                self.revalidate_rewritten(name, statement);
-            }
-            self.bind_other(portal, &parse, length, values);
-            return Ok(Step::Next);
-        }
-        Ok(match self.context.has_own_backend() {
-            true => self.pass(length),
-            false => self.bind_pooled((portal, name), (statement, seen), length, values),
-        })
-    }
-
-    /// Records the execution of the unnamed statement.
-    fn note_use_of_unnamed(&mut self, traits: Flags) {
-        self.settings.add_lexical_traits(self.statements.unnamed.text(), traits);
-        self.completion.flow.note_statement(traits);
-        let sets = traits.has(Flags::MAY_SET.with(Flags::SETS_LOCALLY));
-        if sets || !self.settings.effects.current().indirect_traits().is_empty() {
-            let text = self.statements.unnamed.text().to_vec();
-            let seen = self.note_use(&text, traits);
-            self.settings.parse_state.note_change(&self.context.worker.statements, &text, seen);
-        }
-    }
-
-    /// Binds the unnamed statement; the names take the first `names` bytes of the body.
-    fn bind_unnamed(&mut self, portal: &[u8], length: usize, names: usize) -> Step {
-        let traits = self.statements.unnamed.traits();
-        let (known, shape) = match self.statements.unnamed.body().is_empty() {
-            // The text of a very long statement is not kept.
-            true => (Flags::CALLS, unknown_shape()),
-            false => (traits, prepared_shape(traits, || self.statements.unnamed.text())),
-        };
-        if !self.mark_bind(portal, known, shape) {
-            return self.wait();
-        }
-        let drops = statements::may_drop(traits, || self.statements.unnamed.text());
-        self.client.pacing.note_deallocation(drops);
-        // The unnamed statement may have been parsed in an earlier transaction.
-        self.note_use_of_unnamed(traits);
-        let own = self.statements.unnamed.own().cloned();
-        let own =
-            own.and_then(|own| self.routing.own_sql(self.context, self.split, &own, self.server));
-        let refusal = || {
-            split::refusal(
-                self.client,
-                || self.statements.unnamed.text(),
-                self.settings.effects.current(),
-            )
-        };
-        if let Some(sql) = own.or_else(refusal) {
-            self.bind_own(portal, &sql, length, names);
-            return Step::Next;
-        }
-        let parse = self.statements.unnamed.shared_body();
-        if let Some(parse) = self.note_prepared(&parse, traits, length) {
-            self.bind_other(portal, &parse, length, names);
-            return Step::Next;
-        }
-        self.ensure_unnamed();
-        self.pass(length)
-    }
-
-    pub(super) fn describe_or_close(&mut self, tag: u8, length: usize) -> Result<Step, Failure> {
-        self.client.inbox.set_batch_open(true);
-        if length > SHORT_BYTES_MAX {
-            return Err(violation(format!("invalid message length {length}")));
-        }
-        let Some(body) = self.body(length) else { return Ok(Step::More) };
-        let closes = tag == b'C';
+        let Some(body) = self.message.body() else { return Ok(Plan::AwaitInput) };
+        let closes = self.message.tag == b'C';
         let name = body.strip_prefix(b"S").map(|name| name.strip_suffix(b"\0").unwrap_or(name));
-        let Some(name) = name.filter(|name| !name.is_empty()) else {
-            if closes {
-                self.server.expected.plain();
-                if body.first() == Some(&b'S') {
-                    self.statements.unnamed.clear();
-                    self.server.unnamed = None;
-                }
-            } else if body.first() == Some(&b'S') {
-                let (parse, traits) =
-                    (self.statements.unnamed.shared_body(), self.statements.unnamed.traits());
-                if let Some(step) = self.describe_execute(&parse, traits, length) {
-                    return Ok(step);
-                }
-                self.ensure_unnamed();
-            }
-            return Ok(self.pass(length));
-        };
-        if self.must_wait_for(name) {
-            return Ok(self.wait());
+        if name.is_some_and(|name| !name.is_empty() && self.must_wait_for(name)) {
+            return Ok(Plan::Wait);
         }
-        let Some(statement) = self.statements.named.get(name).cloned() else {
-            self.refuse_our_names(name)?;
+        if let Some(name) = name
+            && let Some(statement) = self.statements.named.get(name).cloned()
+        {
             if closes {
-                self.server.expected.plain();
+                return Ok(self.mode.close_named(self, name, &statement));
             }
-            return Ok(self.pass(length));
-        };
-        Ok(match (self.context.has_own_backend(), closes) {
-            (true, true) => {
-                self.note_close(name);
-                self.pass(length)
+            self.admit_statement(&statement)?;
+            return Ok(self.mode.describe_named(self, name, statement));
+        }
+        if closes {
+            self.server.expected.plain();
+        }
+        match name {
+            // The message concerns a portal.
+            None => {}
+            Some(b"") if closes => {
+                self.statements.unnamed.clear();
+                self.server.unnamed = None;
             }
-            (true, false) => self.admit_statement(&statement).map(|()| self.pass(length))?,
-            (false, true) => self.close_pooled(name, &statement, length),
-            (false, false) => self.describe_pooled(name, statement, length),
-        })
+            Some(b"") => match self.mode.describe_unnamed(self) {
+                Some(plan) => return Ok(plan),
+                None => self.ensure_unnamed(),
+            },
+            Some(name) => return check_unknown_name(name),
+        }
+        Ok(Plan::Forward)
     }
 
-    pub(super) fn note_close(&mut self, name: &[u8]) {
+    pub(crate) fn note_close(&mut self, name: &[u8]) {
         self.statements.named.change(name, None, self.server.expected.request());
         self.server.expected.closed();
     }
+
+    /// Prepares the client's unnamed statement if the server lacks it.
+    fn ensure_unnamed(&mut self) {
+        let own = self.statements.unnamed.number();
+        // A pinned session can have a statement whose text was too long to be kept.
+        if self.statements.unnamed.body().is_empty() && !self.context.keeps_server() {
+            // The client has no unnamed statement, and must not execute another client's.
+            put_message(&mut self.inserted, b'C', &[b"S\0"]);
+            self.server.expected.answer();
+            self.server.unnamed = None;
+        }
+        if self.statements.unnamed.body().is_empty() || self.server.has_unnamed(own) {
+            return;
+        }
+        self.server.takes_unnamed(own);
+        let out = &mut self.inserted;
+        put_message(out, b'P', &[b"\0", self.statements.unnamed.body()]);
+        self.server.expected.injected(None);
+    }
+}
+
+/// Plans a message that names a statement of which the router has no record.
+fn check_unknown_name(name: &[u8]) -> Result<Plan, Failure> {
+    if name.starts_with(NAME_PREFIX.as_bytes()) {
+        let text = format!("statement names that begin with {NAME_PREFIX} are reserved");
+        return Err(violation(text));
+    }
+    Ok(Plan::Forward)
 }

@@ -6,13 +6,13 @@
 use synapsedb_pg::sql::commits;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::{Forwarder, Step};
-use crate::session::commit::endpoint_marker::Plan;
+use super::{Plan, Planner};
+use crate::session::commit::endpoint_marker::MarkerPlan;
 use crate::session::routing::router_settings::raise;
 
 const FIRST_AFFECTED_VERSION: u32 = 18;
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether extended-protocol statements may have left an implicit transaction open before the current message.
     pub(crate) fn follows_implicit_transaction(&self) -> bool {
         self.client.inbox.is_batch_open()
@@ -28,30 +28,29 @@ impl Forwarder<'_, '_> {
         &mut self,
         text: &[u8],
         seen: Flags,
-        plan: Option<Plan>,
-        length: usize,
-    ) -> Result<Vec<u8>, Step> {
+        plan: Option<MarkerPlan>,
+    ) -> Result<Vec<u8>, Plan> {
         // After a COMMIT, only the statement that opens a bracket begins another transaction.
-        let is_open = self.commit.marking.has_executed() || plan == Some(Plan::Bracket);
+        let is_open = self.commit.marking.has_executed() || plan == Some(MarkerPlan::Bracket);
         // BEGIN adopts the transaction, and may have to precede its snapshot.
         if !is_open || !self.would_not_commit() || seen.has(Flags::BEGIN) {
             return Ok(Vec::new());
         }
         match commits::texts(text).next() {
             // A second statement would replace the EmptyQueryResponse.
-            None => self.refuse_without_sync(length).map_or(Ok(Vec::new()), Err),
-            Some(_) if self.is_busy() => Err(self.wait()),
+            None => self.refuse_without_sync().map_or(Ok(Vec::new()), Err),
+            Some(_) if self.is_busy() => Err(Plan::Wait),
             Some(_) => Ok(self.statements.preamble.inline_statement()),
         }
     }
 
     /// Refuses a request to which no statement can be added. Returns `None` if it continues as usual.
-    pub(super) fn refuse_without_sync(&mut self, length: usize) -> Option<Step> {
+    pub(super) fn refuse_without_sync(&mut self) -> Option<Plan> {
         if !self.would_not_commit() {
             return None;
         }
         if self.is_in_block().is_none() {
-            return Some(self.wait());
+            return Some(Plan::Wait);
         }
         let sql = raise(
             "0A000",
@@ -59,7 +58,7 @@ impl Forwarder<'_, '_> {
             "PostgreSQL 18 would not commit them. Their transaction was rolled back.",
             "Send a Sync message before the request.",
         );
-        Some(self.replace_with_error(&sql, length))
+        Some(Plan::Refuse(sql))
     }
 
     fn would_not_commit(&self) -> bool {

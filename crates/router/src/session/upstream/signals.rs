@@ -4,12 +4,12 @@
 use synapsedb_pg::sql::signals;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::Forwarder;
+use super::Planner;
 use crate::session::sql_text::without_comments;
 
 const PROCESS_ID: &str = without_comments!(include_str!("signaled_process.sql"));
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Rewrites the arguments of these functions in a query string.
     pub(super) fn with_server_process_ids(&self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
         let places = traits.has(Flags::CALLS).then(|| signals::process_ids(text))?;

@@ -4,45 +4,16 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use synapsedb_pg::sql::prepared_names::{self, Command, Reference};
-use synapsedb_pg::sql::traits::{Flags, contains};
+use synapsedb_pg::sql::traits::Flags;
 
-use super::shared::{NAME_PREFIX, Statement};
 use crate::session::statements;
-use crate::session::upstream::Forwarder;
+use crate::session::statements::shared::{NAME_PREFIX, Statement};
+use crate::session::upstream::Planner;
 use crate::wire::messages::put_message;
 
-impl Forwarder<'_, '_> {
-    /// The references of a query string to prepared statements, unless none of them can concern a Parse.
-    pub(crate) fn references(&self, text: &[u8], seen: Flags) -> Vec<Reference> {
-        // EXPLAIN EXECUTE does not write, and can follow a comment.
-        let explains =
-            || matches!(text.trim_ascii_start().first(), Some(b'e' | b'E' | b'/' | b'-'));
-        let may_refer = seen.has(Flags::MAY_HOLD.with(Flags::MAY_RELEASE))
-            || !self.statements.named.is_empty()
-                && (seen.has(Flags::WRITES) || explains())
-                && contains(text, b"execute");
-        if !may_refer {
-            return Vec::new();
-        }
-        let found = prepared_names::references(text);
-        let mut names = found.iter().map(|reference| reference.name.as_bytes());
-        let is_relevant =
-            names.any(|name| self.statements.named.contains_key(name) || self.must_wait_for(name));
-        if is_relevant { found } else { Vec::new() }
-    }
-
-    /// Whether a Query with this reference must wait for the responses to earlier requests.
-    pub(crate) fn is_premature(&self, reference: &Reference) -> bool {
-        self.must_wait_for(reference.name.as_bytes())
-            || reference.command != Command::Execute && self.is_busy()
-    }
-
+impl Planner<'_, '_> {
     /// Returns the query string with the server's names, and prepares the statements that the server lacks.
     pub(crate) fn with_server_names(&mut self, text: &[u8], references: &[Reference]) -> Vec<u8> {
-        if self.context.has_own_backend() {
-            self.note_references(references);
-            return text.to_vec();
-        }
         let (mut renamed, mut from, mut deallocated) = (Vec::new(), 0, HashSet::new());
         for Reference { command, place, name } in references {
             let name = name.as_bytes();
@@ -51,7 +22,7 @@ impl Forwarder<'_, '_> {
             let server_name = match command {
                 Command::Deallocate => {
                     deallocated.insert(name);
-                    if self.data[self.at] == b'Q' {
+                    if self.message.tag == b'Q' {
                         self.statements.named.deallocate(name);
                     }
                     statement.map(|_| self.placeholder(name, deallocated.len()))
@@ -87,10 +58,10 @@ impl Forwarder<'_, '_> {
     /// Prepares a statement for DEALLOCATE to remove, because other clients may use the real one. Returns its name.
     fn placeholder(&mut self, name: &[u8], number: usize) -> Vec<u8> {
         let placeholder = format!("{NAME_PREFIX}placeholder_{number}").into_bytes();
-        let out = self.splice.output_at(self.at);
+        let out = &mut self.inserted;
         put_message(out, b'C', &[b"S", &placeholder, b"\0"]);
         self.server.expected.answer();
-        if self.data[self.at] != b'Q' {
+        if self.message.tag != b'Q' {
             // This Parse fails or is skipped exactly if the DEALLOCATE would, and takes no snapshot.
             put_message(out, b'P', &[&placeholder, b"\0show port\0\0\0"]);
             self.server.expected.deallocated();
@@ -108,9 +79,6 @@ impl Forwarder<'_, '_> {
 
     /// Rewrites a query of `pg_prepared_statements`, so that it returns the client's statements.
     pub(crate) fn with_own_view(&self, text: &[u8], traits: Flags) -> Option<Vec<u8>> {
-        if self.context.has_own_backend() {
-            return None;
-        }
         let places = prepared_names::view_references(text);
         if places.is_empty() || self.settings.reads_differently(traits) {
             return None;

@@ -12,13 +12,13 @@ use synapsedb_pg::sql::effects::{Effect, Effects, Item};
 use synapsedb_pg::sql::sequence_use::{self, Use};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::client::ClientStream;
-use super::context::SessionContext;
-use super::settings::ClientSettings;
 use crate::servers::connection::{Connection, put_call};
 use crate::servers::pool::Pool;
 use crate::servers::sequence_state::{LAST, Residue, Values};
 use crate::servers::trailing_call::TrailingCall;
+use crate::session::client::ClientStream;
+use crate::session::context::SessionContext;
+use crate::session::settings::ClientSettings;
 
 /// How many values a session keeps.
 const SAVED_MAX: usize = 10_000;
@@ -26,7 +26,7 @@ const SAVED_MAX: usize = 10_000;
 /// A session's sequence values.
 #[derive(Default)]
 pub(crate) struct SequenceValues {
-    pub(super) saved: Values,
+    pub(crate) saved: Values,
     /// The version of the schema in which the sequence of `lastval` is known to exist.
     last_version: Option<u64>,
     draws: Option<Box<Draws>>,
@@ -48,12 +48,12 @@ struct Draws {
 
 impl SequenceValues {
     /// Whether the server connection may have values that are not saved.
-    pub(super) fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.draws.is_some()
     }
 
     /// Records the sequences that a statement may advance.
-    pub(super) fn note_effects(&mut self, effects: &Effects) {
+    pub(crate) fn note_effects(&mut self, effects: &Effects) {
         for item in effects.items() {
             if let Item::Sequence(oid) = item {
                 self.draws.get_or_insert_default().sequences.insert(*oid);
@@ -67,26 +67,26 @@ impl SequenceValues {
         }
     }
 
-    pub(super) fn transaction_ended(&mut self) {
+    pub(crate) fn transaction_ended(&mut self) {
         if let Some(draws) = &mut self.draws {
             draws.needs_full_search |= std::mem::replace(&mut draws.has_ended, true);
         }
     }
 
     /// The recorded statements were not executed.
-    pub(super) fn cancel(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.draws = None;
     }
 
     /// The server connection was closed, possibly with newer values than the saved ones.
-    pub(super) fn lose(&mut self) {
+    pub(crate) fn lose(&mut self) {
         if self.draws.take().is_some() {
             (self.saved, self.owner) = Default::default();
         }
     }
 
     /// Makes a pool prefer the connection that still holds the sequence values.
-    pub(super) fn prefer_own(&self, pool: &Pool) {
+    pub(crate) fn prefer_own(&self, pool: &Pool) {
         if Rc::strong_count(&self.owner) > 1 {
             pool.prefer(&self.owner);
         }
@@ -122,7 +122,7 @@ impl SequenceValues {
     }
 
     /// Returns the string to execute instead of the current statement, if that reads saved values.
-    pub(super) fn rewrite(
+    pub(crate) fn rewrite(
         &self,
         context: &SessionContext,
         settings: &ClientSettings,
@@ -202,7 +202,7 @@ impl SequenceValues {
 
     /// Whether a connection's values must be discarded before the session uses it. Preallocated values are not wasted
     /// as long as nothing reads the values.
-    pub(super) fn must_discard(
+    pub(crate) fn must_discard(
         &self,
         context: &SessionContext,
         settings: &ClientSettings,
@@ -217,7 +217,7 @@ impl SequenceValues {
 
     /// Appends the call that reads the values to a request that ends the transaction, if the result cannot depend on
     /// anything that the router learns later. `readies` is the number of outstanding ReadyForQuery messages.
-    pub(super) fn pipeline_read(
+    pub(crate) fn pipeline_read(
         &self,
         context: &SessionContext,
         settings: &ClientSettings,
@@ -242,7 +242,7 @@ impl SequenceValues {
     }
 
     /// Takes the result of that call. After a failure, the values are read again before the connection is released.
-    pub(super) fn trailing_call_ended(
+    pub(crate) fn trailing_call_ended(
         &mut self,
         context: &SessionContext,
         client: &mut ClientStream,
@@ -257,7 +257,7 @@ impl SequenceValues {
     }
 
     /// Saves the values of a connection that is about to be released.
-    pub(super) async fn read_values(
+    pub(crate) async fn read_values(
         &mut self,
         context: &SessionContext,
         settings: &ClientSettings,

@@ -5,24 +5,17 @@ use std::rc::Rc;
 
 use synapsedb_pg::sql::traits::Flags;
 
-use super::shared::Statement;
 use crate::servers::account::add;
 use crate::servers::pending_responses::PendingResponses;
 use crate::servers::prepared::PrepareAction;
 use crate::session::statements;
-use crate::session::upstream::Forwarder;
+use crate::session::statements::shared::Statement;
+use crate::session::upstream::{Planner, TRIED_OUT};
 use crate::wire::messages::put_message;
 
-/// The name of a statement that is prepared only for its response.
-const TRIED_OUT: &[u8] = b"__synapsedb_tried_out";
 const ROLLBACK: &[u8] = b"ROLLBACK";
 
-impl Forwarder<'_, '_> {
-    /// Whether the message must wait until it is known which statement a name refers to.
-    pub(crate) fn must_wait_for(&self, name: &[u8]) -> bool {
-        self.is_busy() && self.statements.named.is_open(name, self.server.expected.request())
-    }
-
+impl Planner<'_, '_> {
     /// Handles the client's Parse of a named statement, and sends a replacement. `rest` is the body after the name.
     pub(crate) fn give_name(&mut self, name: &[u8], rest: &[u8], statement: Rc<Statement>) {
         if let Some(known) = self.statements.named.get(name).cloned() {
@@ -30,13 +23,13 @@ impl Forwarder<'_, '_> {
             self.try_out(TRIED_OUT, &[b"\0", rest], PendingResponses::answer);
             self.statements.named.refuse(name, Rc::clone(&known));
             self.ensure(&known);
-            put_message(self.splice.output(), b'P', &[&known.name, b"\0", rest]);
+            put_message(&mut self.inserted, b'P', &[&known.name, b"\0", rest]);
             self.server.expected.taken();
             return;
         }
         let may_be_taken =
             self.context.keeps_server() || self.settings.traits().has(Flags::MAY_HOLD);
-        if may_be_taken && !name.starts_with(statements::NAME_PREFIX.as_bytes()) {
+        if may_be_taken && !name.starts_with(statements::shared::NAME_PREFIX.as_bytes()) {
             // The server reports an error if PREPARE has used the name.
             self.try_out(name, &[b"\0\0\0\0"], PendingResponses::answer);
         }
@@ -54,25 +47,6 @@ impl Forwarder<'_, '_> {
         }
         let request = self.server.expected.request();
         self.statements.named.change(name, Some(statement), request);
-    }
-
-    /// Like [`try_out`](Self::try_out) under a name of the router. `rest` is the body of the Parse after the name.
-    pub(crate) fn try_out_quietly(&mut self, rest: &[u8], answered: fn(&mut PendingResponses)) {
-        self.try_out(TRIED_OUT, &[rest], answered);
-    }
-
-    /// Prepares a statement only to obtain the response.
-    fn try_out(
-        &mut self,
-        name: &[u8],
-        rest: &[&[u8]],
-        answered: impl FnOnce(&mut PendingResponses),
-    ) {
-        let out = self.splice.output();
-        put_message(out, b'P', &[&[name], rest].concat());
-        put_message(out, b'C', &[b"S", name, b"\0"]);
-        answered(&mut self.server.expected);
-        self.server.expected.answer();
     }
 
     /// Prepares a statement that the server lacks, before the current message.
@@ -94,27 +68,8 @@ impl Forwarder<'_, '_> {
         }
     }
 
-    /// Prepares the client's unnamed statement if the server lacks it.
-    pub(crate) fn ensure_unnamed(&mut self) {
-        let own = self.statements.unnamed.number();
-        // A pinned session can have a statement whose text was too long to be kept.
-        if self.statements.unnamed.body().is_empty() && !self.context.keeps_server() {
-            // The client has no unnamed statement, and must not execute another client's.
-            put_message(self.splice.output_at(self.at), b'C', &[b"S\0"]);
-            self.server.expected.answer();
-            self.server.unnamed = None;
-        }
-        if self.statements.unnamed.body().is_empty() || self.server.has_unnamed(own) {
-            return;
-        }
-        self.server.takes_unnamed(own);
-        let out = self.splice.output_at(self.at);
-        put_message(out, b'P', &[b"\0", self.statements.unnamed.body()]);
-        self.server.expected.injected(None);
-    }
-
     /// Prepares a statement again, with the parameter types that the server inferred the first time.
-    pub(super) fn prepare(&mut self, statement: &Statement) -> bool {
+    pub(crate) fn prepare(&mut self, statement: &Statement) -> bool {
         let account = &self.context.account;
         let is_sent = self.prepare_with(statement, || statement.typed_body(account));
         if is_sent {
@@ -138,7 +93,7 @@ impl Forwarder<'_, '_> {
         }
         self.server.prepared.send(statement.id, request, need);
         self.apply_original_settings(statement);
-        let out = self.splice.output_at(self.at);
+        let out = &mut self.inserted;
         if need == PrepareAction::CloseAndParse {
             put_message(out, b'C', &[b"S", &statement.name, b"\0"]);
             self.server.expected.evicted(statement.id);

@@ -13,12 +13,12 @@ use synapsedb_pg::quote;
 use synapsedb_pg::sql::parse_settings::{self, LITERALS};
 use synapsedb_pg::sql::traits::Flags;
 
-use super::SessionStatements;
 use super::inherited_plans::DISCARD_PLANS;
-use super::shared::{ParseContext, Statement};
 use crate::servers::connection::{self, Connection};
 use crate::session::context::SessionContext;
-use crate::session::upstream::Forwarder;
+use crate::session::statements::SessionStatements;
+use crate::session::statements::shared::{ParseContext, Statement};
+use crate::session::upstream::Planner;
 
 /// The first value of the row with the saved settings.
 const TAG: &str = "__synapsedb_saved_settings";
@@ -59,7 +59,9 @@ impl Statement {
         *self.literals.depend_on_settings.get_or_init(|| {
             self.own.is_none()
                 && !self.traits.has(Flags::UTILITY)
-                && parse_settings::depends_on_literal_settings(super::text(&self.body))
+                && parse_settings::depends_on_literal_settings(crate::session::statements::text(
+                    &self.body,
+                ))
         })
     }
 }
@@ -102,9 +104,9 @@ impl SessionStatements {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Applies the original settings of a preserved statement before its Parse.
-    pub(super) fn apply_original_settings(&mut self, statement: &Statement) {
+    pub(crate) fn apply_original_settings(&mut self, statement: &Statement) {
         if statement.literals.tenure.get().is_none() {
             return;
         }
@@ -130,7 +132,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Reverts [`apply_original_settings`](Self::apply_original_settings) after the Parse.
-    pub(super) fn restore_current_settings(&mut self, statement: &Statement) {
+    pub(crate) fn restore_current_settings(&mut self, statement: &Statement) {
         if statement.literals.tenure.get().is_some() && statement.literals.context().is_some() {
             self.apply_settings(SAVED);
         }

@@ -45,12 +45,7 @@ pub(crate) fn note_statement(server: &mut Connection, text: &[u8], statement: &E
     } else if !is_stateless {
         server.usage.note(Leftover::Resettable);
     }
-    let may_reveal_id = match signals::mentions_process_id(text) {
-        // In a write, what looks like a comparison can be an assignment.
-        true => statement.traits.has(Flags::WRITES) || signals::exposes_process_id(text),
-        false => statement.effects.has(&[Effect::ReadsProcessId]),
-    };
-    if may_reveal_id {
+    if signals::mentions_process_id(text) || statement.effects.has(&[Effect::ReadsProcessId]) {
         // A later `pg_terminate_backend` or `pg_cancel_backend` with that ID must not affect another client.
         server.usage.note(Leftover::Permanent);
     }

@@ -5,22 +5,22 @@
 use synapsedb_pg::sql::effects::Effect;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::context::SessionContext;
-use super::effects::SessionEffects;
-use super::statements::SessionStatements;
-use super::upstream::Forwarder;
+use crate::session::context::SessionContext;
+use crate::session::effects::SessionEffects;
+use crate::session::statements::SessionStatements;
+use crate::session::upstream::Planner;
 use crate::wire::messages::{HEADER_BYTES, header, second_text};
 
 /// Examines the unprocessed input of a session.
-pub(super) struct ChannelUse<'a> {
-    pub(super) context: &'a SessionContext,
-    pub(super) statements: &'a SessionStatements,
-    pub(super) effects: &'a SessionEffects,
+pub(crate) struct ChannelUse<'a> {
+    pub(crate) context: &'a SessionContext,
+    pub(crate) statements: &'a SessionStatements,
+    pub(crate) effects: &'a SessionEffects,
 }
 
 impl ChannelUse<'_> {
     /// Whether the first request of `input` needs the client's channels on its new connection.
-    pub(super) fn must_take_channels(&self, input: &[u8]) -> bool {
+    pub(crate) fn must_take_channels(&self, input: &[u8]) -> bool {
         let Some(subscriber) = self.context.entry.subscriber.get() else { return false };
         subscriber.passed.set(false);
         subscriber.is_shared() && !self.context.keeps_server() && self.is_needed_by_request(input)
@@ -63,9 +63,9 @@ impl ChannelUse<'_> {
     }
 }
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// Whether the current message must wait for a new transaction on a connection that has the client's channels.
-    pub(super) fn waits_for_channels(&self) -> bool {
+    pub(crate) fn waits_for_channels(&self) -> bool {
         let Some(subscriber) = self.context.entry.subscriber.get() else { return false };
         let (context, statements, effects) =
             (self.context, &*self.statements, &self.settings.effects);
@@ -74,7 +74,6 @@ impl Forwarder<'_, '_> {
             && !subscriber.passed.get()
             && self.client.is_between_requests(self.server)
             && self.is_busy()
-            && ChannelUse { context, statements, effects }
-                .is_needed_by_request(&self.data[self.at..])
+            && ChannelUse { context, statements, effects }.is_needed_by_request(self.message.input)
     }
 }

@@ -6,13 +6,12 @@ use bytes::BufMut as _;
 use synapsedb_pg::sql::traits::Flags;
 use synapsedb_pg::sql::{commits, schema_lock, session_scope};
 
-use crate::session::settings::leftover;
-use crate::session::upstream::Forwarder;
-use crate::wire::messages::HEADER_BYTES;
+use super::leftover;
+use crate::session::upstream::{Plan, Planner};
 
-pub(super) const DISCARD_PLANS: &str = "discard plans";
+pub(crate) const DISCARD_PLANS: &str = "discard plans";
 
-impl Forwarder<'_, '_> {
+impl Planner<'_, '_> {
     /// A cached plan contains values that were computed under the settings of its first execution. Returns the
     /// offset of the first statement that could use such a plan of another client.
     fn first_use_of_inherited_plans(&self, text: &[u8], traits: Flags) -> Option<usize> {
@@ -29,7 +28,7 @@ impl Forwarder<'_, '_> {
     }
 
     /// Whether a separate DISCARD PLANS must precede a statement.
-    pub(super) fn discards_plans(&self, text: &[u8], traits: Flags) -> bool {
+    pub(crate) fn discards_plans(&self, text: &[u8], traits: Flags) -> bool {
         !self.statements.preamble.is_inline
             && self.first_use_of_inherited_plans(text, traits).is_some()
     }
@@ -48,11 +47,11 @@ impl Forwarder<'_, '_> {
     }
 
     /// Discards inherited plans before a message that is too long to be examined. Returns false if it must wait.
-    pub(crate) fn discard_before_unexamined(&mut self, tag: u8, head: &[u8]) -> bool {
+    pub(crate) fn discard_before_unexamined(&mut self, head: &[u8]) -> bool {
         if !self.server.usage.has_inherited_plans {
             return true;
         }
-        if tag == b'P' || self.client.inbox.is_batch_open() {
+        if self.message.tag == b'P' || self.client.inbox.is_batch_open() {
             self.run_once(DISCARD_PLANS);
         } else if self.is_busy() {
             return false;
@@ -70,23 +69,24 @@ impl Forwarder<'_, '_> {
             && (self.server.status == b'E' || self.server.status == b'T' && precedes_snapshot(head))
     }
 
-    /// Inserts DISCARD PLANS into the received part of the current Query, which must be forwarded next.
-    pub(crate) fn discard_inside_unexamined(&mut self, head: &[u8], length: usize) {
+    /// Inserts DISCARD PLANS into the received part of the current Query, if there is a place for it.
+    pub(crate) fn discard_inside_unexamined(&mut self, head: &[u8]) -> Option<Plan> {
+        let length = self.message.length;
         let last = || {
             let last = commits::full_texts(head).skip(1).last().filter(|it| !precedes_snapshot(it));
             last.filter(|_| head.len() < length).map(|it| it.as_ptr().addr() - head.as_ptr().addr())
         };
-        let Some(at) = session_scope::first_use_of_plans(head).or_else(last) else { return };
+        let at = session_scope::first_use_of_plans(head).or_else(last)?;
         if head[..at].contains(&b'\\') && self.settings.reads_differently(Flags::BACKSLASH) {
             // The position may be inside a string.
-            return;
+            return None;
         }
         self.statements.preamble.is_inline = true;
-        self.splice.drop(self.at, self.at + HEADER_BYTES + at);
-        let out = self.splice.output();
+        let out = &mut self.inserted;
         out.put_u8(b'Q');
         out.put_u32((4 + length + DISCARD_PLANS.len() + 1) as u32);
         out.extend([&head[..at], DISCARD_PLANS.as_bytes(), b";"].concat());
+        Some(Plan::Replace(at))
     }
 
     /// Inserts DISCARD PLANS inside a query string if nothing may precede its first statements.

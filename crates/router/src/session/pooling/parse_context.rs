@@ -62,7 +62,7 @@ impl ParseState {
     }
 
     /// Adopts the session's new settings.
-    pub(super) fn set_settings(&mut self, statements: &Statements, settings: &Settings) {
+    pub(crate) fn set_settings(&mut self, statements: &Statements, settings: &Settings) {
         self.session = statements.meaning(decisive(&self.defaults, settings));
     }
 
