@@ -25,9 +25,13 @@ struct Overrun {
     warning: Option<String>,
 }
 
-/// The recent overruns, by the sequence's OID.
+/// The recent overruns.
 #[derive(Default)]
-pub(super) struct Overruns(Mutex<BTreeMap<u32, Overrun>>);
+pub(super) struct Overruns {
+    by_oid: Mutex<BTreeMap<u32, Overrun>>,
+    /// The warning about the short sequences at the last failover, and its time.
+    short: Mutex<Option<(String, Instant)>>,
+}
 
 impl Overruns {
     /// Records that the sequence has passed `after`, the end of its run.
@@ -49,7 +53,7 @@ impl Overruns {
                 overrun.describe(sequence)
             );
         }
-        let mut overruns = self.0.lock();
+        let mut overruns = self.by_oid.lock();
         if let Some(earlier) =
             overruns.remove(&sequence.oid).filter(|earlier| earlier.at.elapsed() < WARNING_DURATION)
         {
@@ -67,15 +71,35 @@ impl Overruns {
         );
         tracing::warn!("{warning}");
         let (value, warning) = (sequence.value, Some(warning));
-        self.0.lock().insert(
+        self.by_oid.lock().insert(
             sequence.oid,
             Overrun { after: value, reached: value, at: Instant::now(), warning },
         );
     }
 
+    /// Records the short sequences that a failed primary may have overrun. The endpoints wait for the reservations of
+    /// such a sequence, but direct connections do not.
+    pub(super) fn record_short(&self, sequences: &[&Sequence]) {
+        let name = |it: &&Sequence| quote::qualified(&it.name.0, &it.name.1);
+        let mut names = Vec::from_iter(sequences.iter().take(WARNINGS_MAX).map(name));
+        let more = sequences.len() - names.len();
+        names.extend((more > 0).then(|| format!("{more} more")));
+        if names.is_empty() {
+            return;
+        }
+        let warning = format!(
+            "if direct connections drew many values from these short sequences just before the primary failed, compare \
+             the sequences with the values in use, and correct them with setval(): {}. Values drawn at the endpoints \
+             are not affected",
+            names.join(", ")
+        );
+        tracing::warn!("{warning}");
+        *self.short.lock() = Some((warning, Instant::now()));
+    }
+
     /// Checks for a node that drew at the same time, and whose reservation has arrived only now.
     pub(super) fn review(&self, sequence: &Sequence, allocation: &Allocation<'_>) {
-        let (mut overruns, layout) = (self.0.lock(), &allocation.layout);
+        let (mut overruns, layout) = (self.by_oid.lock(), &allocation.layout);
         if let Some(overrun) =
             overruns.get_mut(&sequence.oid).filter(|overrun| overrun.warning.is_none())
             && allocation.others().any(|other| {
@@ -89,14 +113,14 @@ impl Overruns {
     }
 
     pub(super) fn retain(&self, exists: impl Fn(u32) -> bool) {
-        self.0
+        self.by_oid
             .lock()
             .retain(|oid, overrun| exists(*oid) && overrun.at.elapsed() < WARNING_DURATION);
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
         self.retain(|_| true);
-        let overruns = self.0.lock();
+        let overruns = self.by_oid.lock();
         let mut all = overruns.values().filter_map(|overrun| overrun.warning.as_ref());
         let mut warnings: Vec<_> = all.by_ref().take(WARNINGS_MAX).cloned().collect();
         let more = all.count();
@@ -104,6 +128,8 @@ impl Overruns {
             (more > 0)
                 .then(|| format!("{more} more sequences may repeat values: see the agent's log")),
         );
+        let short = self.short.lock().clone().filter(|(_, at)| at.elapsed() < WARNING_DURATION);
+        warnings.extend(short.map(|(warning, _)| warning));
         warnings
     }
 }

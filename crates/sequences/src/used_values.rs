@@ -29,19 +29,19 @@ pub(super) async fn reserve(
     let mut sequences = Vec::from_iter(sequences);
     // New tables are the most likely to have been loaded.
     sequences.sort_by_key(|sequence| Reverse(sequence.oid));
+    let mut short = Vec::new();
     sequences.retain(|sequence| {
-        view.allocation(sequence).is_some_and(|allocation| {
-            let is_skipped = allocator.last_possible(sequence, &allocation).is_some();
-            // The routers have waited for the reservations of a sequence with few values.
-            if !is_skipped
-                && allocator.unchecked_bytes.is_some()
-                && !allocation.layout.has_few_values()
-            {
-                allocator.overruns.record_unknown_position(sequence);
+        let Some(allocation) = view.allocation(sequence) else { return false };
+        let is_skipped = allocator.last_possible(sequence, &allocation).is_some();
+        if !is_skipped && allocator.unchecked_bytes.is_some() {
+            match allocation.layout.has_few_values() {
+                true => short.push(*sequence),
+                false => allocator.overruns.record_unknown_position(sequence),
             }
-            !is_skipped
-        })
+        }
+        !is_skipped
     });
+    allocator.overruns.record_short(&short);
     for (searched, sequence) in sequences.iter().enumerate() {
         if started.elapsed() > SEARCH_TIME_MAX {
             let skipped = sequences.len() - searched;

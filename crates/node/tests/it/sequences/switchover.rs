@@ -148,6 +148,9 @@ async fn a_failover_repeats_no_value_wherever_it_was_stored() {
     server.rows("begin; lock synapsedb.sequence_taken in share mode").await.unwrap();
     session.rows("commit").await.unwrap();
     assert_no_repeats_after_failover(&cluster, 2).await;
+    let node = cluster.node(primary(&cluster).await);
+    let status = node.http(HttpPort::Raft, "/ready").await.to_string();
+    assert!(status.contains("these short sequences") && status.contains("ticket"), "{status}");
 
     cluster.start().await;
     let server = cluster.node(primary(&cluster).await).agent_server().session().await;
