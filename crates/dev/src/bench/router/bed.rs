@@ -113,7 +113,7 @@ impl Bed {
     pub(super) fn entrance(&self, route: Route, prepared: bool) -> Result<Server> {
         match route {
             Route::Direct => Ok(self.server().clone()),
-            Route::Synapsedb | Route::Baseline => Ok(self.cluster_of(route).read_endpoint()),
+            Route::Synapsedb | Route::Baseline => Ok(self.cluster_of(route).write_endpoint()),
             Route::Pgbouncer | Route::PgbouncerUnix | Route::Haproxy => {
                 Ok(self.proxy(route, prepared)?.server().clone())
             }

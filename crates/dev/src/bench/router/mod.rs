@@ -8,6 +8,7 @@ mod bars;
 mod bed;
 mod copy;
 mod crowd;
+mod fresh_reads;
 mod grid;
 mod pgbench;
 pub(super) mod proxy;
@@ -45,6 +46,8 @@ pub enum Part {
     Cores,
     /// Transactions that leave settings or sequence values in their session.
     State,
+    /// Reads at consistency level `fresh` on three nodes.
+    Fresh,
 }
 
 /// A way from the client to the server.
@@ -53,7 +56,7 @@ pub enum Part {
 pub enum Route {
     /// None between them.
     Direct,
-    /// The read endpoint.
+    /// The write endpoint.
     Synapsedb,
     /// PgBouncer that reaches the server by TCP, as its users run it.
     Pgbouncer,
@@ -98,7 +101,7 @@ pub struct Options {
     /// Bytes of the large answer, in millions.
     #[arg(long, default_value_t = 1_000)]
     pub copy_mb: u32,
-    /// Keys of the router's configuration to set, such as `pool_mode="session"`.
+    /// Keys of the router's configuration to set, such as `pool_mode="transaction"`.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub settings: Vec<String>,
     /// Another PgBouncer than the installed one.
@@ -171,7 +174,8 @@ pub async fn run(binary: Binary, options: Options) -> Result<()> {
 
 async fn measure(binary: &Binary, options: &Options, report: &mut Report) -> Result<()> {
     if options.has_any(&[Part::Tps, Part::Latency, Part::Cpu, Part::Copy]) {
-        let bed = bed::Bed::make(binary, options, &options.of(&Route::ALL), &[]).await?;
+        let defaults = binary.clone().with_default_routing();
+        let bed = bed::Bed::make(&defaults, options, &options.of(&Route::ALL), &[]).await?;
         report.describe(&bed).await?;
         for round in 1..=options.rounds {
             if options.has_any(&[Part::Tps, Part::Latency, Part::Cpu]) {
@@ -191,6 +195,9 @@ async fn measure(binary: &Binary, options: &Options, report: &mut Report) -> Res
     }
     if options.has(Part::State) {
         session_state::measure(binary, options, report).await?;
+    }
+    if options.has(Part::Fresh) {
+        fresh_reads::measure(binary, options, report).await?;
     }
     if options.has(Part::Cores) {
         grid::measure_workers(binary, options, report).await?;

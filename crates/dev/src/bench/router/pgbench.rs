@@ -111,6 +111,11 @@ pub(super) async fn script(server: &Server, point: Point, sql: &str) -> Result<O
     measure(server, point, &["-f", &file.path().display().to_string()]).await
 }
 
+/// Runs the simple update script with one client, at this number of transactions per second.
+pub(super) async fn update_at_rate(server: &Server, rate: u32, seconds: u32) -> Result<()> {
+    run(server, &["-n", "-N", "-R", &rate.to_string(), "-T", &seconds.to_string()]).await.map(drop)
+}
+
 async fn measure(server: &Server, point: Point, script: &[&str]) -> Result<Outcome> {
     let folder = tempfile::tempdir()?;
     let prefix = folder.path().join("log").display().to_string();

@@ -11,7 +11,7 @@ use super::fixture::Fixture;
 use super::generator::Generator;
 use super::rules::Grammar;
 use super::runner::{Difference, Runner, replay};
-use super::schedule::{Action, Schedule, Step};
+use super::schedule::{Action, Endpoint, Schedule, Step};
 use crate::differential::campaign::{Campaign, PROGRESS_INTERVAL};
 use crate::differential::shrink::Shrinker;
 
@@ -26,6 +26,8 @@ pub struct Summary {
     pub ended_sessions: usize,
     rules: BTreeMap<String, Counts>,
     allowances: BTreeMap<Allowance, usize>,
+    /// The steps of connected clients.
+    endpoints: BTreeMap<Endpoint, usize>,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +59,9 @@ pub async fn run_seeds(
                 true => ("switchover", Step::parse(0, "\\switchover")?),
                 false => generator.next_step(&runner)?,
             };
+            if let Some(endpoint) = runner.endpoint(step.client) {
+                *summary.endpoints.entry(endpoint).or_default() += 1;
+            }
             runner.run(step).await;
             let counts = summary.rules.entry(rule.to_owned()).or_default();
             counts.steps += 1;
@@ -164,6 +169,7 @@ impl fmt::Display for Summary {
             writeln!(output, "{rule:24}{steps:8}{errors:8}")?;
         }
         writeln!(output, "{:24}{:8}{:8}", "total", self.steps(), self.errors())?;
+        writeln!(output, "steps by endpoint: {:?}", self.endpoints)?;
         for (allowance, count) in &self.allowances {
             writeln!(output, "allowed {count} times: {}", allowance.description())?;
         }

@@ -12,7 +12,7 @@ use super::comparison::Comparison;
 use super::connection::{Connection, Response, Status};
 use super::fixture::Fixture;
 use super::router::Router;
-use super::schedule::{Action, Login, Message, Schedule, Step};
+use super::schedule::{Action, Endpoint, Login, Message, Schedule, Step};
 use super::servers::{Servers, TIMEOUT, require_equal};
 use crate::differential::failure::{Failure, Symptom};
 
@@ -43,6 +43,7 @@ pub(super) struct Runner<'a> {
 struct Client {
     direct: Connection,
     pooled: Connection,
+    endpoint: Endpoint,
     application: String,
     /// The current transaction has reset a parameter.
     has_reset: bool,
@@ -79,6 +80,10 @@ impl<'a> Runner<'a> {
             steps,
             failure: None,
         }
+    }
+
+    pub(super) fn endpoint(&self, client: u32) -> Option<Endpoint> {
+        self.clients.get(&client).map(|client| client.endpoint)
     }
 
     /// Returns the transaction status of a connected client on the plain server.
@@ -137,6 +142,7 @@ impl<'a> Runner<'a> {
         let mut client = Client {
             direct,
             pooled: Connection::new(pooled?),
+            endpoint: login.endpoint,
             application: config.application_name.clone(),
             has_reset: false,
         };

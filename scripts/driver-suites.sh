@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Runs the test suites of psycopg and asyncpg on a server and through a router, and lists the tests that fail only
+# through the router. The suites are those of the installed Debian packages; they drop and create objects freely, so the
+# cluster must be disposable.
+set -euo pipefail
+
+if [ $# -ne 2 ]; then
+    cat >&2 <<'TEXT'
+Usage: scripts/driver-suites.sh SERVER_PORT ROUTER_PORT
+
+PGHOST, PGUSER, PGPASSWORD and PGDATABASE must select a superuser and a database. SERVER_PORT is that of the primary.
+Needs python3-psycopg, python3-asyncpg, python3-pytest and python3-pytest-asyncio.
+TEXT
+    exit 2
+fi
+root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/synapsedb-driver-suites
+work=$(mktemp -d)
+status=0
+
+# Runs the suite $1 at port $2, and writes the names of the failed tests to a file.
+run_suite() {
+    local log=$work/$1-$2.log options=()
+    # These tests measure times, check types, or need other programs.
+    [ "$1" != psycopg3 ] || options=(-m 'not timing and not mypy and not proxy and not dns' --ignore tests/pool)
+    PGPORT=$2 PSYCOPG_TEST_DSN="host=$PGHOST port=$2 dbname=$PGDATABASE user=$PGUSER password=$PGPASSWORD" \
+        /usr/bin/python3 -m pytest --quiet --tb=short -rfE --continue-on-collection-errors --asyncio-mode=auto \
+        "${options[@]}" tests >"$log" 2>&1 || true
+    echo "$1 at port $2: $(tail -n 1 "$log")"
+    grep -q ' passed' <(tail -n 1 "$log") || status=1
+    sed -nE 's/^(FAILED|ERROR) ([^ ]+).*/\2/p' "$log" | sort -u >"$work/$1-$2.failed"
+}
+
+for suite in psycopg3 asyncpg; do
+    [ -d "$cache/$suite/tests" ] || sh "$root/scripts/fetch-source.sh" "$suite" "$cache/$suite"
+    # Only the tests are copied, so that they import the installed driver.
+    mkdir "$work/$suite"
+    cp -r "$cache/$suite/tests" "$work/$suite"
+    cd "$work/$suite"
+    run_suite "$suite" "$1"
+    run_suite "$suite" "$2"
+    if comm -13 "$work/$suite-$1.failed" "$work/$suite-$2.failed" | grep .; then status=1; fi
+done
+echo "The logs are in $work."
+exit "$status"
