@@ -85,6 +85,7 @@ async fn a_switchover_restores_proven_sessions_and_ends_all_others() {
         ("select pg_backend_pid()", "pg_backend_pid"),
         ("select hook('select 1')", "unknown code"),
         ("select 'calm'::mood", "type"),
+        ("select xmin from visit", "xmin"),
     ] {
         pinned.push((after(&endpoint, sql).await, reason));
     }
@@ -195,10 +196,18 @@ async fn what_differs_between_nodes_is_read_on_the_primary() {
              create unlogged table recent partition of event default; insert into event values (1);
              create table page (id int primary key); insert into page values (1);
              create view version as select xmin::text as number from page;
-             create function page_version() returns text stable language sql as 'select xmin::text from page'",
+             create function page_version() returns text stable language sql as 'select xmin::text from page';
+             create view busy as select count(*) from pg_locks where locktype = 'advisory' and objid = 4242;
+             create function busy() returns bigint stable return (select count(*) from pg_locks where objid = 4242);
+             create sequence invoice; select nextval('invoice');
+             create view last_invoice as select last_value from invoice;
+             create function last_invoice() returns bigint stable language sql as 'select last_value from invoice'",
         )
         .await;
-    for sql in ["select count(*) from event", "table version", "select page_version()"] {
+    let _holder = after(&writer, "select pg_advisory_lock(4242)").await;
+    let names = ["version", "page_version()", "busy", "busy()", "last_invoice", "last_invoice()"];
+    let queries = names.map(|name| format!("select * from {name}"));
+    for sql in queries.iter().map(String::as_str).chain(["select count(*) from event"]) {
         let (expected, mut readers) = (writer.value(sql).await, Vec::new());
         for _ in 0..9 {
             let reader = cluster.read_endpoint().session().await;
@@ -210,6 +219,47 @@ async fn what_differs_between_nodes_is_read_on_the_primary() {
     let statement = reader.prepare("table page").await.unwrap();
     let table = writer.value("select 'page'::regclass::oid").await;
     assert!(statement.columns()[0].table_oid().is_none_or(|oid| oid.to_string() == table));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_with_prepared_statements_moves_before_it_changes_a_setting() {
+    let cluster = cluster().await;
+    let tables =
+        "create schema north; create table north.stock (day date); create table journal ()";
+    cluster.write_endpoint().sql(tables).await;
+    let mut readers = Vec::new();
+    for _ in 0..9 {
+        let reader = cluster.read_endpoint().session().await;
+        reader.rows("set search_path = north").await.unwrap();
+        let count = reader.prepare("select count(*) from stock where day > '2020-01-01'").await;
+        readers.push((reader, count.unwrap()));
+    }
+    for (reader, count) in &readers {
+        for sql in ["set search_path = public", "set timezone = 'Asia/Tokyo'"] {
+            reader.rows(sql).await.unwrap();
+        }
+        reader.rows("insert into journal default values").await.unwrap();
+        reader.rows("set search_path = north").await.unwrap();
+        assert_eq!(reader.query_one(count, &[]).await.unwrap().get::<_, i64>(0), 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_queries_of_the_router_wait_for_no_deferrable_snapshot() {
+    let cluster = cluster().await;
+    let endpoint = cluster.write_endpoint();
+    endpoint.sql("create table ledger ()").await;
+    let write = "begin isolation level serializable; insert into ledger default values";
+    let _writer = after(&endpoint, write).await;
+    let report = endpoint.session().await;
+    for sql in [
+        "set session characteristics as transaction isolation level serializable, read only, deferrable",
+        "set app.report = 'daily'",
+        "set work_mem = '8MB'",
+        "show work_mem",
+    ] {
+        tokio::time::timeout(NOTICED, report.rows(sql)).await.unwrap().unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

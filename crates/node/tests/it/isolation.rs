@@ -15,7 +15,6 @@ use crate::{NOTICED, binary};
 
 /// Clients that set this parameter share connections with others only if the database has a default for it.
 const TENANT: &str = "select coalesce(current_setting('app.tenant', true), '')";
-/// Unlike a plain call, this does not reserve the connection for the client.
 /// Finds the backend's process ID by its lock on an unused catalog, because `pg_backend_pid()` reserves the connection.
 const PID: &str = "select pid from pg_locks join pg_database d on d.oid = database
     where datname = current_database() and relation = 'pg_ts_template'::regclass and exists (table pg_ts_template)";

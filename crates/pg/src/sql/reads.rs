@@ -50,7 +50,7 @@ const PORTABLE: [&str; 6] = [
 /// The object identifier types, without the prefix `reg`. Text search queries use `regconfig` only as an argument.
 const IDENTIFIER_TYPES: [&str; 9] =
     ["class", "collation", "namespace", "oper", "operator", "proc", "procedure", "role", "type"];
-pub(super) const SYSTEM_COLUMNS: [&str; 6] = ["cmax", "cmin", "ctid", "tableoid", "xmax", "xmin"];
+const SYSTEM_COLUMNS: [&str; 6] = ["cmax", "cmin", "ctid", "tableoid", "xmax", "xmin"];
 
 /// The classification of a query string.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,15 +102,13 @@ impl Names {
     /// The first name in a query string whose value can differ between two nodes that have applied the same commits: a
     /// sequence, a system column, a system catalog or function, or an object identifier type.
     pub fn node_specific_in(&self, text: &str) -> Option<String> {
-        let is_specific = |name: &str| {
-            let r#type = name.strip_prefix("to_").unwrap_or(name).strip_prefix("reg");
-            (name.starts_with("pg_") || name.starts_with("txid_")) && !PORTABLE.contains(&name)
-                || r#type.is_some_and(|rest| IDENTIFIER_TYPES.contains(&rest))
-                || SYSTEM_COLUMNS.contains(&name)
-                || self.sequences.contains(name)
-        };
+        let is_specific = |name: &str| is_node_specific(name) || self.is_sequence(name);
         let mut names = Lexer::new(text.as_bytes()).filter_map(|token| name(text, token));
         names.find(|name| is_specific(name)).map(std::borrow::Cow::into_owned)
+    }
+
+    pub(super) fn is_sequence(&self, name: &str) -> bool {
+        self.sequences.contains(name)
     }
 
     pub(super) fn may_write(&self, name: &str) -> bool {
@@ -126,6 +124,19 @@ impl Names {
         let mut names = Lexer::new(text.as_bytes()).filter_map(|token| name(text, token));
         names.find(|name| self.writing.contains(&**name)).map(std::borrow::Cow::into_owned)
     }
+}
+
+/// Whether a case-folded name denotes a system column, a system catalog or function, or an object identifier type.
+pub(super) fn is_node_specific(name: &str) -> bool {
+    let r#type = name.strip_prefix("to_").unwrap_or(name).strip_prefix("reg");
+    (name.starts_with("pg_") || name.starts_with("txid_")) && !PORTABLE.contains(&name)
+        || r#type.is_some_and(|rest| IDENTIFIER_TYPES.contains(&rest))
+        || SYSTEM_COLUMNS.contains(&name)
+}
+
+/// Whether a query string has the name `xmin`, which applications keep as the version of a row.
+pub fn mentions_row_version(text: &[u8]) -> bool {
+    contains(text, b"xmin") && super::effects::names(text).iter().any(|name| name == "xmin")
 }
 
 /// Decides whether every statement of a text only reads.

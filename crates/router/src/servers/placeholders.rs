@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use synapsedb_pg::quote;
 
 use super::connection::{Connection, QueryError};
-use super::session_state::is_unlisted;
+use super::session_state::{READ_COMMITTED, is_unlisted};
 
 /// Names of custom parameters, in lower case.
 pub(crate) type Names = BTreeSet<String>;
@@ -72,5 +72,5 @@ fn select<'a>(
     names: impl IntoIterator<Item = &'a String>,
     column: impl Fn(&String) -> String,
 ) -> String {
-    format!("select {}", Vec::from_iter(names.into_iter().map(column)).join(","))
+    format!("{READ_COMMITTED}select {}", Vec::from_iter(names.into_iter().map(column)).join(","))
 }

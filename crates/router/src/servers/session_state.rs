@@ -26,6 +26,10 @@ const PINS: [&str; 6] = [
 /// The setting that makes a server reject writes in a transaction classified as a read.
 const GUARD: &str = "default_transaction_read_only";
 
+/// Begins a query of the router outside a transaction block. With the client's defaults, it could wait for a deferrable
+/// snapshot.
+pub(crate) const READ_COMMITTED: &str = "set transaction isolation level read committed;";
+
 /// The setting for the client encoding.
 const ENCODING: &str = "client_encoding";
 const UTF8: &str = "SET client_encoding = 'UTF8'";
@@ -62,12 +66,10 @@ pub(crate) async fn look(
     names: &BTreeSet<String>,
     interner: &Interner,
 ) -> Result<SessionState, QueryError> {
-    let mut sql = state_query(server, user, names);
     // Some commands that can use another client's plans must be the first in their transaction.
     let discards = server.usage.has_inherited_plans && server.usage.has_changed_settings;
-    if discards {
-        sql.insert_str(0, "discard plans;");
-    }
+    let discard = if discards { "discard plans;" } else { "" };
+    let sql = [READ_COMMITTED, discard, &state_query(server, user, names)].concat();
     let rows = ask_in_utf8(server, &sql).await?;
     server.usage.has_inherited_plans &= !discards;
     server.reported = interner.intern(Settings::clone(&server.reported));
@@ -167,7 +169,7 @@ pub(crate) async fn read_custom(
     let read =
         |name: &String| format!("pg_catalog.current_setting({}, true)", quote::literal(name));
     let columns: Vec<_> = names.iter().map(read).collect();
-    let mut sql = format!("select {} where true", columns.join(","));
+    let mut sql = format!("{READ_COMMITTED}select {} where true", columns.join(","));
     for name in names.iter().filter(|name| !server.applied.contains_key(*name)) {
         let _ = write!(sql, " and {}", is_unlisted(name));
     }

@@ -419,8 +419,13 @@ impl Planner<'_, '_> {
         };
         let is_needed = match snapshot.staleness(&worker.schema) {
             Staleness::Routines => true,
-            // A new default or partition can take an advisory lock.
-            Staleness::Relations if self.may_be_off_primary() && traits.has(Flags::WRITES) => true,
+            // A new default or partition can take an advisory lock, and a new table can be unlogged.
+            Staleness::Relations
+                if self.may_be_off_primary()
+                    && (traits.has(Flags::WRITES) || self.routing.is_fresh) =>
+            {
+                true
+            }
             Staleness::Relations | Staleness::Current => {
                 is_due && !state.catalog.is_validating()
                     || !self.context.keeps_server()

@@ -8,9 +8,8 @@ use serde_json::Value;
 use super::plpgsql::{self, Fragment};
 use super::set::{Effect as E, Effects, Item};
 use super::template::{self, COMPUTED, UNQUOTED};
-use crate::sql::lexer::is_any;
 use crate::sql::parse_settings::{self, Change};
-use crate::sql::reads::SYSTEM_COLUMNS;
+use crate::sql::reads::is_node_specific;
 use crate::sql::tokens::{Tokens, is_temporary_schema};
 use crate::sql::traits::mentions_commit_scope;
 use crate::sql::tree::{self, find, list, names, open, text};
@@ -68,6 +67,8 @@ pub(super) struct Analysis {
     pub(super) uses: BTreeSet<(Access, String)>,
     /// The types of the variables, as in [`Fragment::Type`].
     pub(super) types: BTreeSet<(String, bool)>,
+    /// The code of a routine has a name whose value can differ between nodes.
+    pub(super) is_node_specific: bool,
     depth: u32,
     /// The number of bytes that may still be computed or parsed. Code beyond it has unknown effects.
     budget: usize,
@@ -85,8 +86,7 @@ impl Analysis {
         analysis.routine(body);
         analysis.effects.insert_if(has_clock_literal(body.as_bytes()), E::CachesTime);
         let mut words = body.split(|it: char| !it.is_alphanumeric() && it != '_');
-        let has_system_column = words.any(|word| is_any(word.as_bytes(), &SYSTEM_COLUMNS));
-        analysis.effects.insert_if(has_system_column, E::Unreplicated);
+        analysis.is_node_specific = words.any(|word| is_node_specific(&word.to_ascii_lowercase()));
         // Agents of earlier releases send the symbol of a C function as its source.
         let is_symbol = body.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
         if is_symbol && analysis.effects.has(&[E::Unknown]) { Self::default() } else { analysis }

@@ -201,14 +201,15 @@ impl Graph {
         if matches!(kind.as_str(), "stable" | "volatile") {
             return self.catalog.names.add_function(code, name, kind == "volatile");
         }
-        let [_, read, write, insert] = self.nodes(name);
+        let [call, read, write, insert] = self.nodes(name);
         if kind == "sequence" {
             self.catalog.names.add_sequence(name);
         }
         self.catalog.has_short_sequences |= kind == "short sequence";
         let Catalog { effects, sources, .. } = &mut self.catalog;
-        if matches!(kind.as_str(), "unlogged" | "system column") {
-            effects[read].insert(&[Effect::NodeLocal, Effect::Unreplicated]);
+        if matches!(kind.as_str(), "unlogged" | "node specific") {
+            let node = if code == "call" { call } else { read };
+            effects[node].insert(&[Effect::NodeLocal, Effect::Unreplicated]);
         }
         match (kind.as_str(), code.parse()) {
             ("table" | "unlogged", _) => {
@@ -261,7 +262,10 @@ impl Graph {
     fn define(&mut self, access: Access, name: &str, analysis: &Analysis) {
         let user = self.nodes(name)[access as usize];
         let mut effects = self.catalog.resolve_locks(&analysis.effects);
+        effects.insert_if(analysis.is_node_specific, Effect::Unreplicated);
         for (access, name) in &analysis.uses {
+            let reads_sequence = *access == Access::Read && self.catalog.names.is_sequence(name);
+            effects.insert_if(reads_sequence, Effect::Unreplicated);
             let is_volatile = *access == Access::Call && self.catalog.names.may_write(name);
             effects.insert_if(is_volatile && !self.table_reads.contains(&user), Effect::Volatile);
             if let Some(position) = self.catalog.positions.get(name.as_str()) {

@@ -1,7 +1,8 @@
 -- The definitions from which SynapseDB derives the effects of statements. Each row has a kind, a name and code:
 --   table, unlogged, sequence         a relation; the code of a sequence is its OID
 --   short sequence                    a sequence has fewer than 2^24 values, and does not cycle
---   system column                     a view reads a system column, whose value differs between nodes
+--   node specific                     a view, policy or SQL body (code "call") reads a system column, a system catalog
+--                                     or function, or a sequence
 --   foreign                           a table is stored on another server
 --   stable, volatile                  a function; the code is its schema
 --   routine                           the source of a routine; other languages appear as an unknown command
@@ -67,7 +68,16 @@ from relation
 union all select 'short sequence', relname, '' from relation join pg_sequence on seqrelid = relation.oid
     where relpersistence = 'p' and not seqcycle
         and (case when seqincrement > 0 then seqmax else seqmin end - seqstart::numeric) / seqincrement + 1 < 16777216
-union all select 'system column', name, '' from expression where kind = 'view' and strpos(tree, ':varattno -') > 0
+union all select distinct 'node specific', name, kind
+    from (
+        -- The relations of initdb have OIDs below 16000.
+        select kind, name, owner from expression where tree ~ ':varattno -|:relid ([1-9][0-9]{0,3}|1[0-5][0-9]{3}) '
+        union all select kind, name, owner from dependency
+        where case refclassid when 'pg_class'::regclass then refobjid in (select seqrelid from pg_sequence)
+            when 'pg_proc'::regclass then (select proname ~ '^(pg|txid)_' from pg_proc where oid = refobjid) end
+    ) e
+    left join pg_class c on c.oid = owner
+    where kind = 'call' or kind in ('view', 'read') and relnamespace <> all ((table internal)::oid[])
 union all select 'foreign', relname, '' from relation where relkind = 'f'
 -- nextval() with a computed name is described as the use of a sequence that does not exist.
 union all select kind, name, 'insert only "computed sequence"' from expression where tree ~ ':funcid 1574 [^{]*[{](?!CONST)'

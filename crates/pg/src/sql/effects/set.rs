@@ -57,7 +57,7 @@ pub enum Effect {
     AwaitsFlush,
     /// Makes commits wait until other members have applied them.
     AwaitsApply,
-    /// Uses data that no replica has: an unlogged table, or a system column in stored code.
+    /// Uses data that no replica has: an unlogged table, or a sequence, system column or system catalog in stored code.
     Unreplicated,
     /// Acquires an advisory lock.
     AdvisoryLock,

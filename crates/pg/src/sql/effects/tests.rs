@@ -117,7 +117,6 @@ fn routines_have_the_effects_of_their_objects_and_command_strings() {
         ("create temp table a () on commit drop", &[E::Writes, E::CreatesTemporary][..]),
         ("select 1 into temp a", &[E::Writes, E::Holds, E::CreatesTemporary]),
         ("declare c cursor with hold for select 1", &[E::Holds, E::DefersCode]),
-        ("select xmin from t", &[E::Unreplicated]),
         (
             "q := 'UPDATE t '; q := q || 'SET ' || a; execute q",
             &[E::Unknown, E::ComputesCommand, E::LocksAny, E::NodeLocal],

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use synapsedb_pg::sql::effects::Effect;
-use synapsedb_pg::sql::signals;
+use synapsedb_pg::sql::{reads, signals};
 
 use crate::session::context::SessionContext;
 use crate::session::effects::Examination;
@@ -63,6 +63,8 @@ pub(crate) fn obstacle_in(text: &[u8], statement: &Examination) -> Option<&'stat
         Some("a statement that ran while routines were being changed")
     } else if effects.has(&[Effect::ReadsProcessId]) || signals::mentions_process_id(text) {
         Some("pg_backend_pid()")
+    } else if reads::mentions_row_version(text) {
+        Some("row versions in xmin")
     } else if effects.has(&[Effect::ComputesName, Effect::SetsComputed]) {
         Some("a parameter with a computed name")
     } else if effects.has(&[Effect::HoldsUnlisted]) {

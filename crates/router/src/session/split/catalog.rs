@@ -159,12 +159,13 @@ impl Catalog {
 
     /// Like [`Self::load`] on an idle connection. After an error, the snapshot remains outdated.
     pub(crate) async fn load_on(&self, worker: &Worker, database: &str, server: &mut Connection) {
-        // An aging snapshot serves the other sessions meanwhile.
-        let _turn = match (self.fresh(worker), self.turn.try_lock()) {
-            (_, Ok(turn)) => Some(turn),
-            (Freshness::No, Err(_)) => None,
-            (Freshness::Yes(_) | Freshness::Aging(_), Err(_)) => return,
-        };
+        // Unless DDL has been announced, the snapshot serves the other sessions meanwhile.
+        let is_current =
+            |it: Rc<CatalogSnapshot>| it.source.staleness(&worker.schema) == Staleness::Current;
+        let turn = self.turn.try_lock();
+        if turn.is_err() && self.known().is_some_and(is_current) {
+            return;
+        }
         let catalog = worker.routes.cluster.effects.of(database).on(server.node());
         if catalog.validate(&worker.schema, server, &Default::default()).await.is_ok() {
             self.store(worker, Snapshot::clone(&catalog.snapshot()));

@@ -246,6 +246,8 @@ pub(crate) struct SessionSettings {
     pub(crate) is_fresh: bool,
     /// The session has its own backend, and moves to the primary for everything but single requests that read.
     pub(crate) has_own_backend: bool,
+    /// The session has named statements, which another node would prepare under the settings of that moment.
+    pub(crate) has_statements: bool,
 }
 
 /// Routes a request by all its statements: one write makes the whole request a write.
@@ -298,7 +300,8 @@ fn written(
     hint: Option<Hint>,
     session: SessionSettings,
 ) -> Option<RouteReason> {
-    if session.has_own_backend && classification.is_portable_setting && hint.is_none() {
+    let may_set = session.has_own_backend && !session.has_statements && hint.is_none();
+    if may_set && classification.is_portable_setting {
         return None;
     }
     if let Some(why) = classification.stays {

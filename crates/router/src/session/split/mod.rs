@@ -196,6 +196,7 @@ impl SplitRouting {
             reads_only: settings.reads_only(),
             is_fresh: routing.reading.consistency == Consistency::Fresh,
             has_own_backend: context.has_own_backend(),
+            has_statements: !statements.named.is_empty(),
         };
         let mut decision = match known {
             Some(known) => self.decide(context, client, session, statements, &catalog, &known)?,
