@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the test suites of psycopg and asyncpg on a server and through a router, and lists the tests that fail only
-# through the router. The suites are those of the installed Debian packages; they drop and create objects freely, so the
+# through the router. The suites come from Debian's source packages. They create and drop objects freely, so the
 # cluster must be disposable.
 set -euo pipefail
 
@@ -9,7 +9,7 @@ if [ $# -ne 2 ]; then
 Usage: scripts/driver-suites.sh SERVER_PORT ROUTER_PORT
 
 PGHOST, PGUSER, PGPASSWORD and PGDATABASE must select a superuser and a database. SERVER_PORT is that of the primary.
-Needs python3-psycopg, python3-asyncpg, python3-pytest and python3-pytest-asyncio.
+The drivers and pytest are installed with pip into the cache directory.
 TEXT
     exit 2
 fi
@@ -24,7 +24,7 @@ run_suite() {
     # These tests measure times, check types, or need other programs.
     [ "$1" != psycopg3 ] || options=(-m 'not timing and not mypy and not proxy and not dns' --ignore tests/pool)
     PGPORT=$2 PSYCOPG_TEST_DSN="host=$PGHOST port=$2 dbname=$PGDATABASE user=$PGUSER password=$PGPASSWORD" \
-        /usr/bin/python3 -m pytest --quiet --tb=short -rfE --continue-on-collection-errors --asyncio-mode=auto \
+        "$cache/venv/bin/pytest" --quiet --tb=short -rfE --continue-on-collection-errors --timeout=120 \
         "${options[@]}" tests >"$log" 2>&1 || true
     echo "$1 at port $2: $(tail -n 1 "$log")"
     grep -q ' passed' <(tail -n 1 "$log") || status=1
@@ -33,6 +33,12 @@ run_suite() {
 
 for suite in psycopg3 asyncpg; do
     [ -d "$cache/$suite/tests" ] || sh "$root/scripts/fetch-source.sh" "$suite" "$cache/$suite"
+done
+python3 -m venv "$cache/venv"
+"$cache/venv/bin/pip" install --quiet 'pytest<9' pytest-timeout anyio "$cache/psycopg3/psycopg" \
+    "asyncpg==$(sed -n 's/^Version: //p' "$cache/asyncpg/PKG-INFO")"
+
+for suite in psycopg3 asyncpg; do
     # Only the tests are copied, so that they import the installed driver.
     mkdir "$work/$suite"
     cp -r "$cache/$suite/tests" "$work/$suite"

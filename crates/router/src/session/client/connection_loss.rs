@@ -91,8 +91,8 @@ impl ClientStream {
         let state = lost.pin.map(|pin| format!(" ({pin})")).unwrap_or_default();
         let message =
             format!("terminating connection because its session state{state} was lost: {why}");
-        let hint = if first.is_some() { LOOK } else { NO_EFFECT };
-        Some(Termination::telling(by, &Failure::new(sqlstate, message, hint)))
+        // Every request that may have committed has its response. The client may find this error with its next one.
+        Some(Termination::telling(by, &Failure::new(sqlstate, message, NO_EFFECT)))
     }
 
     /// Sends the responses, of which the last is for the messages after the last complete request.
