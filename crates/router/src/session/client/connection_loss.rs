@@ -12,6 +12,7 @@ use crate::servers::connection::Connection;
 use crate::servers::session_entry::{LOOK, NO_EFFECT, Termination};
 use crate::session::commit::CommitState;
 use crate::session::commit::outcome::RequestTracker;
+use crate::session::commit::resolution::Doubt;
 use crate::session::context::SessionContext;
 use crate::session::settings::ClientSettings;
 use crate::session::settings::unsaved::UnsavedState;
@@ -115,7 +116,7 @@ impl ClientStream {
         // The client has received an error for its last request.
         let mut has_error = false;
         for (at, Response { fate, is_in_block }) in responses.iter().copied().enumerate() {
-            let failure = failure(fate, why, lost.pin.is_none());
+            let failure = failure(fate, why, lost);
             let Some(is_in_block) = is_in_block else {
                 return Err(Failure { hint: LOOK.to_owned(), ..failure });
             };
@@ -147,6 +148,8 @@ pub(crate) struct LostConnection {
     pub(crate) node: NodeId,
     /// The outcome of the commit that has a marker.
     pub(crate) marked: CommitStatus,
+    /// Why the outcome of a commit is unknown.
+    pub(crate) doubt: Doubt,
     requests: RequestTracker,
     /// The withheld end of the response to a Query in a hidden block.
     wrapped: Option<Vec<u8>>,
@@ -178,6 +181,7 @@ impl LostConnection {
         Self {
             node: server.node(),
             marked: CommitStatus::Unknown,
+            doubt: Doubt::NoMarker,
             requests: std::mem::take(&mut commit.requests),
             wrapped: commit.wrapper.take_response(),
             withholds_commit: commit.wrapper.withholds_commit(),
@@ -193,8 +197,10 @@ impl LostConnection {
 }
 
 /// The error that reports the fate of a request whose response is lost.
-fn failure(fate: Fate, why: &str, is_open: bool) -> Failure {
-    let retry = match is_open {
+fn failure(fate: Fate, why: &str, lost: &LostConnection) -> Failure {
+    let unknown =
+        format!("it is unknown whether the transaction took effect, because {}", lost.doubt);
+    let retry = match lost.pin.is_none() {
         true => "Retry the transaction. The session is still open.",
         false => "Connect again, and retry the transaction.",
     };
@@ -210,7 +216,7 @@ fn failure(fate: Fate, why: &str, is_open: bool) -> Failure {
         ),
         Fate::Interrupted(CommitStatus::Unknown) => (
             "08007",
-            "it is unknown whether the transaction took effect",
+            unknown.as_str(),
             "Retry the transaction only with an idempotency key, because it may still be committing.",
         ),
     };

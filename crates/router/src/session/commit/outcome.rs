@@ -16,7 +16,7 @@ use synapsedb_pg::wire::backend;
 use super::marker_sql::{
     ENDPOINT_MARKER, GUARD, HIDDEN_CHANGES, OUTCOME_MARKER, OUTCOME_MARKER_TYPES, PROBE,
 };
-use super::resolution::Resolution;
+use super::resolution::{Doubt, Resolution};
 use crate::route::cluster::Cluster;
 use crate::servers::connection::Connection;
 use crate::session::context::SessionContext;
@@ -228,7 +228,7 @@ pub(crate) struct PendingCommit {
     pub(super) id: Id,
     pub(super) sent: Instant,
     /// The epoch of the write permit, if the ID forbids a replay.
-    pub(super) sent_in: Option<Epoch>,
+    pub(super) sent_in: Result<Epoch, Doubt>,
     kind: CommitKind,
     /// Whether a missing marker proves that nothing was committed.
     pub(super) is_proof: bool,
@@ -248,13 +248,13 @@ impl PendingCommit {
     /// A commit for which the client may be told that it failed while its node is unreachable has an epoch.
     pub(crate) fn new(
         id: Id,
-        sent_in: Option<Epoch>,
+        sent_in: Result<Epoch, Doubt>,
         kind: CommitKind,
         is_proof: bool,
         ahead: usize,
     ) -> Self {
         Self {
-            id: if sent_in.is_some() { id.forbidding_replay() } else { id },
+            id: if sent_in.is_ok() { id.forbidding_replay() } else { id },
             sent: Instant::now(),
             sent_in,
             kind,
@@ -441,8 +441,11 @@ impl RequestTracker {
         &self,
         context: &SessionContext,
         server: &Connection,
-    ) -> Option<Resolution> {
-        let pending = self.pending.as_deref().filter(|_| self.sent.is_resolvable())?;
+    ) -> Result<Resolution, Doubt> {
+        let pending = self.pending.as_deref().ok_or(Doubt::NoMarker)?;
+        if !self.sent.is_resolvable() {
+            return Err(Doubt::SeveralCommits);
+        }
         Resolution::new(context, server, pending)
     }
 
@@ -510,7 +513,7 @@ mod tests {
             match tag {
                 b'*' => {
                     let id = Id::new(NodeId::new(1).unwrap(), 1, 1);
-                    tracker.mark(Box::new(PendingCommit::new(id, None, kind, true, 0)));
+                    tracker.mark(Box::new(PendingCommit::new(id, Ok(Epoch(1)), kind, true, 0)));
                     tracker.sent.note_commit();
                 }
                 b'S' => tracker.sync(),

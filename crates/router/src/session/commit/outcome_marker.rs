@@ -15,6 +15,7 @@ use synapsedb_pg::sql::traits::{Flags, Traits};
 use super::endpoint_marker::MarkerPlan;
 use super::marker_sql::{OUTCOME_MARKER_TYPES, unprepared_outcome_marker};
 use super::outcome::{CommitKind, PendingCommit};
+use super::resolution::Doubt;
 use super::wrapper::Resubmission;
 use crate::servers::account::add;
 use crate::session::completion::publication::expects_quorum;
@@ -211,8 +212,13 @@ impl Planner<'_, '_> {
     fn track(&mut self, kind: CommitKind) -> Id {
         let (context, markers) = (self.context, &self.context.worker.markers);
         let replication = context.cluster().replication.as_ref();
-        let forbids_replay = !self.commit.needs_replay && expects_quorum(context, self.server);
-        let sent_in = replication.filter(|_| forbids_replay).and_then(|it| it.majority_epoch());
+        let sent_in = if self.commit.needs_replay {
+            Err(Doubt::Definitions)
+        } else if !expects_quorum(context, self.server) {
+            Err(Doubt::WeakClass)
+        } else {
+            replication.and_then(|it| it.majority_epoch()).ok_or(Doubt::NotEnforced)
+        };
         let is_proof = !self.commit.confirmation.has_deferred_code();
         let ahead = self.server.expected.cycles();
         let mut pending = PendingCommit::new(markers.next(), sent_in, kind, is_proof, ahead);

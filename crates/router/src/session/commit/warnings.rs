@@ -81,7 +81,7 @@ impl CommitState {
         // The client's cancel request was meant for the statement, and has arrived too late.
         let is_late =
             context.entry.has_sent_cancel.get() && self.requests.sent.is_first_resolvable();
-        let resolution = self.requests.resolution(context, server).filter(|_| is_late);
+        let resolution = self.requests.resolution(context, server).ok().filter(|_| is_late);
         self.warnings.confirmation = Some(Box::pin(async move {
             match resolution {
                 Some(resolution) => resolution.confirms_canceled_wait().await,

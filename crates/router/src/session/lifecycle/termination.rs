@@ -21,7 +21,7 @@ use crate::servers::session_entry::{
 use crate::servers::traffic::Flow;
 use crate::session::client::connection_loss::{self, LostConnection};
 use crate::session::commit::endpoint_marker;
-use crate::session::commit::resolution::Resolution;
+use crate::session::commit::resolution::{Doubt, Resolution};
 use crate::session::listen;
 use crate::session::stop_reason::StopReason;
 use crate::wire::messages::Failure;
@@ -167,8 +167,9 @@ impl Session {
     /// The cancel request can come too late, and a successful commit is useless to the client without their results.
     async fn await_late_results(&mut self, checkout: &mut Checkout) -> Option<StopReason> {
         let is_due = self.commit.wrapper.lacks_results() || self.commit.requests.lacks_results();
-        let resolution = self.resolution(&checkout.server).filter(|it| is_due && it.is_final())?;
-        let CommitStatus::Committed(_) = resolution.run(false).await else { return None };
+        let resolution =
+            self.resolution(&checkout.server).ok().filter(|it| is_due && it.is_final())?;
+        let Ok(CommitStatus::Committed(_)) = resolution.run(false).await else { return None };
         timeout(LATE_RESULTS_WAIT, std::future::poll_fn(|cx| self.poll_relay(cx, checkout)))
             .await
             .ok()
@@ -276,10 +277,14 @@ impl Session {
     }
 
     /// The query for the outcome of the commit in progress, if a marker can decide it.
-    fn resolution(&self, server: &Connection) -> Option<Resolution> {
-        let is_undecided = self.completion.publication.may_have_globals();
-        (!is_undecided && !self.commit.wrapper.withholds_commit())
-            .then(|| self.commit.requests.resolution(&self.context, server))?
+    fn resolution(&self, server: &Connection) -> Result<Resolution, Doubt> {
+        if self.commit.wrapper.withholds_commit() {
+            Err(Doubt::NoMarker)
+        } else if self.completion.publication.may_have_globals() {
+            Err(Doubt::Globals)
+        } else {
+            self.commit.requests.resolution(&self.context, server)
+        }
     }
 
     /// Closes a connection that was lost or `hangs`, and determines the outcome of its commit, if any.
@@ -290,14 +295,20 @@ impl Session {
         let has_sequences = completion.publication.may_have_sequences();
         let mut lost = LostConnection::new(context, commit, settings, server);
         self.close_checkout(checkout);
-        if let Some(resolution) = resolution {
-            let is_partial = has_sequences || !resolution.is_all();
-            lost.marked = match resolution.run(hangs).await {
-                CommitStatus::Committed(_) if is_partial => CommitStatus::Unknown,
-                known @ (CommitStatus::Committed(_)
+        let outcome = async {
+            let resolution = resolution?;
+            let is_all = resolution.is_all();
+            match resolution.run(hangs).await? {
+                CommitStatus::Committed(_) if has_sequences => Err(Doubt::Sequences),
+                CommitStatus::Committed(_) if !is_all => Err(Doubt::SeveralCommits),
+                status @ (CommitStatus::Committed(_)
                 | CommitStatus::Aborted
-                | CommitStatus::Unknown) => known,
-            };
+                | CommitStatus::Unknown) => Ok(status),
+            }
+        };
+        match outcome.await {
+            Ok(status) => lost.marked = status,
+            Err(doubt) => lost.doubt = doubt,
         }
         let reading = &mut self.routing.reading;
         if let (CommitStatus::Committed(lsn), Consistency::Session | Consistency::Fresh) =
