@@ -4,7 +4,7 @@
 //! `lifecycle` drives these steps, and is the only module with access to a [`Session`]. `upstream` plans and forwards
 //! the client's messages, and `downstream` forwards the responses. Each of the other directories owns one part of the
 //! session's state, and contains the rules that depend on that part's private fields. A session has either its own
-//! `backend`, which is the default, or uses `pooling`.
+//! `backend`, which is the default, or uses `pooling`. Pooling and sharding take part through `modules`.
 
 mod backend;
 pub(crate) mod cancel;
@@ -16,6 +16,7 @@ mod downstream;
 mod effects;
 mod lifecycle;
 mod listen;
+mod modules;
 mod moves;
 pub(crate) mod pid;
 mod pooling;

@@ -5,10 +5,11 @@ use synapsedb_pg::sql::traits::Flags;
 
 use super::{proof, restoration, type_oids};
 use crate::servers::pending_responses::PendingResponses;
+use crate::session::modules::{Mode, Module};
 use crate::session::routing::router_settings;
 use crate::session::statements::shared::Statement;
 use crate::session::statements::{self, description::data_identity};
-use crate::session::upstream::{Mode, Module, Plan, Planner};
+use crate::session::upstream::{Plan, Planner};
 use crate::wire::messages::Failure;
 
 /// The client's messages pass unchanged.

@@ -19,7 +19,7 @@ use crate::servers::connect_error::ConnectError;
 use crate::servers::connection::Connection;
 use crate::servers::pool::CheckoutError;
 use crate::servers::session_entry::{EndRequest, NO_EFFECT, Route, Termination, canceled};
-use crate::servers::session_state;
+use crate::servers::session_state::{self, SessionState};
 use crate::session::backend::proof::LOGIN_TRIGGER;
 use crate::session::backend::restoration;
 use crate::session::listen;
@@ -231,6 +231,16 @@ impl Session {
             self.settings.proof.refute(&self.context, "too many custom parameters");
         }
         self.backend.idle = Some(server);
+    }
+
+    /// Takes the state that the backend has reported.
+    pub(super) fn note_own_state(&mut self, server: &mut Connection, found: &SessionState) {
+        server.applied = Rc::clone(self.settings.wanted());
+        let listens = (!found.channels.is_empty()).then_some("LISTEN");
+        self.context.entry.pin.set(found.pin.or(listens));
+        if found.prepared < self.statements.named.len() {
+            self.settings.proof.refute(&self.context, "DEALLOCATE in stored code");
+        }
     }
 
     /// Ends a backend that is not checked out.

@@ -10,9 +10,8 @@ use crate::config::Endpoint;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
 use crate::servers::session_entry::EndRequest;
-use crate::session::downstream::ResponseForwarder;
 use crate::session::stop_reason::StopReason;
-use crate::session::upstream::{self, Message, Planner};
+use crate::session::upstream;
 use crate::wire::messages::{HEADER_BYTES, header};
 
 fn lost(error: io::Error) -> StopReason {
@@ -42,9 +41,8 @@ impl Session {
             if !server.is_start_confirmed && self.context.route().to == Endpoint::Write {
                 return Poll::Ready(StopReason::UnconfirmedStart);
             }
-            if self.shards.primary_locks.are_lost(cx, &self.context) {
-                let why = "the primary has released the advisory locks of the transaction";
-                return Poll::Ready(StopReason::ServerLost(why.to_owned()));
+            if let Some(reason) = self.module_interrupts(cx) {
+                return Poll::Ready(reason);
             }
             // After a global commit, the connection is released before the next request is read.
             let has_responded = self.commit.scope.take_responded();
@@ -56,8 +54,8 @@ impl Session {
                 Ok(progress) => progress,
                 Err(reason) => return Poll::Ready(reason),
             };
-            if self.shards.row_locks.withholds_ready() {
-                return Poll::Ready(StopReason::RowLocks);
+            if let Some(reason) = self.module_continues_request() {
+                return Poll::Ready(reason);
             }
             self.commit.wrapper.send_end(&mut self.client.inbox, server);
             if self.commit.scope.finishes_probe(server) {
@@ -219,7 +217,7 @@ impl Session {
         let Poll::Ready(is_published) = self.completion.publication.poll(cx) else {
             return Ok(false);
         };
-        let resumes = self.shards.row_locks.resumes_input() || resumes || is_published;
+        let resumes = self.module_resumes_input() || resumes || is_published;
         if !resumes && server.io.poll_readable(cx).is_pending() {
             return Ok(false);
         }
@@ -254,43 +252,5 @@ impl Session {
         }
         server.inbox.extend_from_slice(&data[used..]);
         refusal.map_or(Ok(true), |failure| Err(StopReason::Violation(failure)))
-    }
-
-    pub(super) fn planner<'a, 'b>(&'b mut self, server: &'b mut Connection) -> Planner<'a, 'b> {
-        Planner {
-            context: &self.context,
-            client: &mut self.client,
-            settings: &mut self.settings,
-            statements: &mut self.statements,
-            sequences: &mut self.sequences,
-            routing: &mut self.routing,
-            split: &mut self.split,
-            moves: &mut self.moves,
-            shards: &mut self.shards,
-            commit: &mut self.commit,
-            completion: &mut self.completion,
-            server,
-            mode: upstream::mode_of(&self.context),
-            message: Message::default(),
-            inserted: Vec::new(),
-            stop: None,
-        }
-    }
-
-    pub(super) fn downstream(&mut self) -> ResponseForwarder<'_> {
-        ResponseForwarder {
-            is_ending: self.is_ending(),
-            context: &self.context,
-            client: &mut self.client,
-            settings: &mut self.settings,
-            statements: &mut self.statements,
-            sequences: &mut self.sequences,
-            routing: &mut self.routing,
-            split: &mut self.split,
-            moves: &mut self.moves,
-            shards: &mut self.shards,
-            commit: &mut self.commit,
-            completion: &mut self.completion,
-        }
     }
 }

@@ -1,7 +1,5 @@
 //! Releases a server connection after a transaction, once the session state that the transaction has left is saved.
 
-use std::rc::Rc;
-
 use synapsedb_pg::sql::effects::Effects;
 use synapsedb_pg::sql::traits::Flags;
 
@@ -14,7 +12,6 @@ use crate::session::commit::endpoint_marker;
 use crate::session::commit::scope::ScopeState;
 use crate::session::completion::ready::Hold;
 use crate::session::context::SessionContext;
-use crate::session::pooling::leftover;
 use crate::session::{effects, listen};
 
 const UNKNOWN_STATE: &str = "unknown session state on the server";
@@ -34,18 +31,13 @@ impl Session {
         self.routing.forget_write();
         self.settings.clear_use();
         self.settings.parse_state.end_transaction();
-        if self.context.has_own_backend() {
-            return self.keep_backend(checkout.server);
-        }
-        self.context.entry.settled();
-        self.context.entry.current.borrow_mut().take();
-        match checkout.pool {
-            Some(pool) => pool.give_back_at(checkout.server, now),
-            None => drop(checkout.server),
+        match self.context.has_own_backend() {
+            true => self.keep_backend(checkout.server),
+            false => self.give_back(checkout, now),
         }
     }
 
-    /// Saves the settings and sequence values that the transaction has left. Other session state pins the connection.
+    /// Saves the settings that the transaction has left. Other session state pins the session.
     pub(super) async fn save_and_release(&mut self, checkout: Checkout) -> Option<Checkout> {
         self.save_and_release_unless(checkout, |context| context.entry.keeps_checkout()).await
     }
@@ -64,7 +56,7 @@ impl Session {
         if must_keep(&self.context) {
             return Some(checkout);
         }
-        self.sequences.read_values(&self.context, &self.settings, &mut checkout.server).await;
+        self.save_module_state(&mut checkout.server).await;
         self.settings.save_placeholders(&self.context, &mut checkout.server).await;
         // If the connection was lost meanwhile, the pool discards it, and the session continues.
         self.release(checkout);
@@ -99,20 +91,18 @@ impl Session {
             self.settings.effects.verify(&self.context.worker, server).await
         else {
             // The inspection handles the lost connection.
-            self.sequences.note_effects(&Effects::unknown());
+            self.note_verified_in_modules(server, &Effects::default(), false);
             return self.settings.add_traits(Flags::MAY_SET.with(Flags::SETS_UNNAMED));
         };
         self.settings.custom.note_code(&self.context, &found);
-        leftover::note_effects(server, &found);
+        self.note_verified_in_modules(server, &found, is_complete);
         if !is_complete {
             // After DDL, this applies to all concurrent writers, so it must not pin them.
             found.add(&Effects::unknown());
-            leftover::note_unverified(server, &self.settings.effects);
         }
         self.settings.add_traits(effects::traits_of(&found));
         self.settings.custom.note_effects(&found);
         self.settings.placeholders.note_effects(&self.context, server, &found);
-        self.sequences.note_effects(&found);
     }
 
     /// Queries the entire session state, and pins the session if necessary. Returns `None` if the connection is closed.
@@ -133,37 +123,13 @@ impl Session {
                     &found.session,
                     &mut self.client.unsent,
                 );
-                if found.pin.is_none()
-                    && checkout.pool.is_some()
-                    && self.settings.custom.take_has_unknown()
-                {
-                    // Settings with unknown names cannot be saved, and would be outdated when the client returns.
-                    let interner = &self.context.worker.servers.settings;
-                    let _ = session_state::reset_settings(&mut checkout.server, interner).await;
-                }
                 let wanted = found.wanted(&self.context.baseline.settings);
                 self.settings.set_wanted(&self.context.worker, wanted);
                 if self.context.has_own_backend() {
-                    checkout.server.applied = Rc::clone(self.settings.wanted());
-                    let listens = (!found.channels.is_empty()).then_some("LISTEN");
-                    self.context.entry.pin.set(found.pin.or(listens));
-                    if found.prepared < self.statements.named.len() {
-                        self.settings.proof.refute(&self.context, "DEALLOCATE in stored code");
-                    }
+                    self.note_own_state(&mut checkout.server, &found);
                     return Some(checkout);
                 }
-                let pin = self.context.baseline.dedicated.or(found.pin);
-                let (mut channels, is_pooled) = (self.channels(), checkout.pool.is_some());
-                let placed =
-                    channels.place_channels(&mut checkout.server, is_pooled, found.channels, pin);
-                match Box::pin(placed).await {
-                    Ok(pin) => self.context.entry.pin.set(pin),
-                    Err(_) => {
-                        // The session has been notified, and terminates next.
-                        self.close_checkout(checkout);
-                        return None;
-                    }
-                }
+                checkout = self.note_pooled_state(checkout, found).await?;
             }
             Err(QueryError::Broken(_)) if !may_have_state => {
                 self.settings.effects.defer();
@@ -173,11 +139,8 @@ impl Session {
             Err(error) => self.pin_for_unknown_state(&checkout.server, &error),
         }
         if self.context.entry.keeps_checkout() {
-            self.resume_pinned(&mut checkout.server).await;
+            self.resume_pinned(&mut checkout).await;
             self.commit.scope = scope_of(&checkout.server);
-            if let Some(pool) = &checkout.pool {
-                pool.exempt(&checkout.server);
-            }
         }
         Some(checkout)
     }
@@ -197,26 +160,9 @@ impl Session {
         listen::note_unknown_channels(&self.context, server.node(), &error.to_string());
     }
 
-    /// Prepares a connection that stays with the client for its next transaction.
-    async fn resume_pinned(&mut self, server: &mut Connection) {
-        if !Rc::ptr_eq(&server.applied, self.settings.wanted()) {
-            // RESET must restore this client's initial values, not those of the connection's first client.
-            let (guarded, interner) = (server.guarded, &self.context.worker.servers.settings);
-            let _ = session_state::restore(server, self.settings.wanted(), guarded, interner).await;
-        }
-        self.settings.reported.synchronize(server, &mut self.client.unsent);
-        listen::forward_notifications(&self.context, &mut self.client.unsent, server);
-        // The waiting requests continue on the same connection.
-        self.client.pacing.reset_keeping_backlog();
-    }
-
     /// Completes what the router has added to the client's requests, all of which have their responses.
     pub(super) async fn finish_own_requests(&mut self, server: &mut Connection) {
-        let Self { context, client, .. } = self;
-        if server.trailing_call.is_some() {
-            let result = server.finish_trailing_call().await;
-            self.sequences.trailing_call_ended(context, client, server, result.as_deref());
-        }
+        self.finish_module_requests(server).await;
         if server.is_bracketed {
             endpoint_marker::close_bracket(server).await;
         }
@@ -237,8 +183,7 @@ impl Session {
         let (context, out, node) = (&self.context, &mut self.client.unsent, server.node());
         Box::pin(self.commit.await_default_scope(context, out, node)).await;
         Box::pin(self.completion.databases.complete(context, out, node)).await;
-        self.shards.primary_locks.await_release().await;
-        self.shards.row_locks.await_release().await;
+        self.await_modules().await;
         self.routing.send_token(&mut self.completion.ready, &mut self.client.unsent);
     }
 
@@ -246,7 +191,7 @@ impl Session {
     pub(super) fn run_again(&mut self, checkout: Checkout) {
         let mut inbox = self.client.retry.take();
         inbox.append(&mut self.client.inbox.take());
-        self.sequences.cancel();
+        self.note_rerun_in_modules();
         match self.context.has_own_backend() {
             // The backend has the statements and the settings that the request has created.
             true => self.close_checkout(checkout),
@@ -273,7 +218,7 @@ impl Session {
             && !self.settings.traits().has(Flags::MAY_SET.with(Flags::MAY_HOLD))
             && self.settings.custom.pin(false).is_none()
             && !self.settings.placeholders.is_pending()
-            && !self.sequences.is_pending()
+            && !self.has_module_state()
             && !self.settings.effects.is_pending()
             && !self.is_ending()
     }

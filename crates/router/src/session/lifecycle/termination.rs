@@ -244,7 +244,6 @@ impl Session {
         self.record_checkout(pool, flow, since);
         self.settings.clear_use();
         self.statements.named.clear_used();
-        self.sequences.lose();
         self.completion.connection_closed(&mut self.client.unsent);
         self.commit.connection_closed();
         self.context.entry.stalled.set(None);
@@ -252,7 +251,7 @@ impl Session {
         self.context.entry.note_response();
         self.statements.preamble = Default::default();
         self.moves.responded(true);
-        self.shards.end_transaction(&self.context);
+        self.reset_modules();
         self.context.entry.current.borrow_mut().take();
         if self.context.baseline.dedicated.is_none() {
             self.context.entry.pin.set(None);
@@ -331,7 +330,7 @@ impl Session {
     /// Handles a lost server connection: ends the session if a user has terminated it, retries a read, or reports the
     /// transaction's outcome.
     pub(super) async fn lose(&mut self, checkout: Checkout, why: &dyn Display) -> Continuation {
-        self.shards.row_locks.note_interruption();
+        self.note_loss_in_modules();
         if self.context.is_replication() {
             // The client has received the server's error, if there was one.
             self.close_checkout(checkout);
@@ -357,30 +356,8 @@ impl Session {
         ended.map_or(Ok(None), Err)
     }
 
-    /// Rolls back a transaction that statement pooling forbids, and sends an error and the withheld ReadyForQuery.
-    ///
-    /// # Errors
-    /// The rollback failed, which ends the session.
-    async fn refuse_transaction(&mut self, mut checkout: Checkout) -> Continuation {
-        let failure = transaction_not_allowed();
-        if checkout.server.ask("rollback").await.is_err() {
-            self.cancel_if_busy(&checkout.server).await;
-            let cut = checkout.server.passing > 0;
-            self.close_checkout(checkout);
-            let by = EndedBy::Client;
-            return Err(if cut {
-                Termination::quietly(by)
-            } else {
-                Termination::telling(by, &failure)
-            });
-        }
-        self.client.unsent.extend_from_slice(&failure.error());
-        self.client.unsent.extend_from_slice(b"Z\0\0\0\x05I");
-        Ok(Some(checkout))
-    }
-
     /// Cancels the running statement, if any. A commit keeps waiting for other members.
-    async fn cancel_if_busy(&self, server: &Connection) {
+    pub(super) async fn cancel_if_busy(&self, server: &Connection) {
         if !server.expected.is_running() {
             return;
         }
@@ -399,14 +376,4 @@ fn unconfirmed_commit() -> Failure {
          whether the transaction will take effect",
         "Reconnect. Retry the transaction only with an idempotency key. `synapsedb status` shows the missing members.",
     )
-}
-
-fn transaction_not_allowed() -> Failure {
-    Failure {
-        sqlstate: "0A000",
-        message: "transaction blocks are not allowed in statement pooling mode".to_owned(),
-        hint: "The transaction was rolled back. Send the whole transaction in one request, from BEGIN to COMMIT, or \
-               set router.pool_mode, or the mode of this client's [[router.pools]] entry, to \"transaction\"."
-            .to_owned(),
-    }
 }

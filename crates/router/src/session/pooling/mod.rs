@@ -9,20 +9,26 @@ pub(super) mod literals;
 mod named;
 pub(super) mod parse_context;
 mod prepare;
-pub(super) mod revalidation;
+mod revalidation;
 pub(super) mod sequence_values;
 mod statement_names;
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use synapsedb_pg::sql::effects::{Effect, Effects};
 use synapsedb_pg::sql::prepared_names::Reference;
 use synapsedb_pg::sql::traits::Flags;
+use synapsedb_pg::wire::backend;
 
+use super::downstream::ResponseForwarder;
+use super::modules::{Mode, Module};
 use super::settings::ClientSettings;
 use super::statements::shared::Statement;
-use super::upstream::{BindNames, Mode, Module, Plan, Planner};
+use super::upstream::{BindNames, Plan, Planner};
+use crate::servers::connection::Connection;
 use crate::servers::isolation::Leftover;
+use crate::servers::trailing_call::TrailingCall;
 
 /// Statements are shared under the router's names, and everything that a client leaves on a connection is recorded.
 pub(crate) struct PooledMode;
@@ -54,6 +60,59 @@ impl Module for PooledMode {
 
     fn note_text(&self, planner: &mut Planner<'_, '_>, text: &[u8], seen: Flags) {
         planner.settings.parse_state.note_change(&planner.context.worker.statements, text, seen);
+    }
+
+    fn awaits_message(&self, _: &ResponseForwarder<'_>, server: &Connection, _: bool) -> bool {
+        server.trailing_call.as_ref().is_some_and(TrailingCall::is_responding)
+    }
+
+    fn takes_message(
+        &self,
+        session: &mut ResponseForwarder<'_>,
+        server: &mut Connection,
+        tag: u8,
+        body: &[u8],
+    ) -> bool {
+        if !server.trailing_call.as_mut().is_some_and(|call| call.takes(tag, body)) {
+            return false;
+        }
+        if tag == backend::ERROR_RESPONSE {
+            server.note_last_words(body);
+        } else if tag == backend::READY_FOR_QUERY {
+            let result = server.trailing_call.take().and_then(|call| call.result);
+            session.sequences.trailing_call_ended(
+                session.context,
+                session.client,
+                server,
+                result.as_deref(),
+            );
+        }
+        true
+    }
+
+    fn note_tag(&self, session: &mut ResponseForwarder<'_>, server: &mut Connection, tag: &[u8]) {
+        match tag {
+            b"DISCARD ALL\0" | b"DISCARD SEQUENCES\0" => {
+                session.sequences.saved.clear();
+                server.residue = None;
+            }
+            b"DISCARD PLANS\0" => session.statements.discard_literals(session.context),
+            _ => {}
+        }
+    }
+
+    fn note_hidden_tag(&self, server: &mut Connection, tag: &[u8]) {
+        server.usage.has_inherited_plans &= tag != b"DISCARD PLANS\0";
+    }
+
+    fn translate_error(&self, body: &[u8]) -> Option<Bytes> {
+        revalidation::error_for(body)
+    }
+
+    fn note_ready(&self, session: &mut ResponseForwarder<'_>, server: &Connection, _: bool) {
+        if server.status == b'I' {
+            session.sequences.transaction_ended();
+        }
     }
 }
 

@@ -42,7 +42,7 @@ use remote::Wait;
 
 /// The SQLSTATE of the message with which the server reports that a transaction needs votes, or, if the message
 /// names a column, row locks on other nodes.
-pub(super) const NEEDS_VOTES: &str = "SY004";
+const NEEDS_VOTES: &str = "SY004";
 /// The hint for a transaction that needs votes and cannot be prepared.
 pub(super) const HINT: &str = "The transaction needs two-phase commit for its shards. Run this statement in a \
     separate transaction, or start with SET LOCAL synapsedb.shard_key and write only rows with that key.";

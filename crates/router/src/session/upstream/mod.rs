@@ -1,7 +1,7 @@
 //! Turns a client's messages into the bytes for its server. Performs no I/O.
 //!
 //! `plan` decides what happens to one message, with `query` for the simple protocol and `extended` for the extended
-//! one. `execute` carries out the plan. Pooling and sharding take part only through the traits of `modules`.
+//! one. `execute` carries out the plan. Pooling and sharding take part only through the traits of `session::modules`.
 
 mod dumps;
 mod execute;
@@ -9,7 +9,6 @@ mod extended;
 mod hidden;
 mod message;
 mod missing_sync;
-mod modules;
 mod notes;
 mod plan;
 mod query;
@@ -19,6 +18,5 @@ mod unexamined;
 pub(super) use execute::{Output, forward};
 pub(super) use hidden::{NOBODY, TRIED_OUT};
 pub(super) use message::{BindNames, Message};
-pub(super) use modules::{Mode, Module, mode_of};
 pub(super) use plan::{Plan, Planner};
 pub(super) use unexamined::ANYTHING;

@@ -3,7 +3,6 @@
 use synapsedb_pg::sql::traits::Flags;
 
 use super::message::Message;
-use super::modules::Mode;
 use crate::metrics::EndedBy;
 use crate::servers::connection::Connection;
 use crate::session::client::ClientStream;
@@ -12,6 +11,7 @@ use crate::session::commit::endpoint_marker::MarkerPlan;
 use crate::session::commit::wrapper::Resubmission;
 use crate::session::completion::Completion;
 use crate::session::context::SessionContext;
+use crate::session::modules::Mode;
 use crate::session::moves::MoveState;
 use crate::session::pooling::sequence_values::SequenceValues;
 use crate::session::routing::Routing;

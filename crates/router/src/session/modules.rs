@@ -1,12 +1,14 @@
-//! The seams through which the kind of a session's connection, and sharding, take part in planning.
+//! The seams through which the kind of a session's connection, and sharding, take part in requests and responses.
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use synapsedb_pg::sql::prepared_names::Reference;
 use synapsedb_pg::sql::traits::Flags;
 
-use super::message::BindNames;
-use super::plan::{Plan, Planner};
+use super::downstream::ResponseForwarder;
+use super::upstream::{BindNames, Plan, Planner};
+use crate::servers::connection::Connection;
 use crate::session::backend::OwnBackendMode;
 use crate::session::context::SessionContext;
 use crate::session::pooling::PooledMode;
@@ -14,7 +16,7 @@ use crate::session::shards::Sharding;
 use crate::session::statements::shared::Statement;
 use crate::wire::messages::Failure;
 
-/// An optional part of planning. A method that returns a plan ends the planning of the message.
+/// An optional part of a session. A method that returns a plan ends the planning of the message.
 pub(crate) trait Module {
     /// Called before the message is examined.
     fn admit(&self, _: &mut Planner<'_, '_>) -> Option<Plan> {
@@ -41,6 +43,66 @@ pub(crate) trait Module {
 
     /// The message has left the input.
     fn message_done(&self, _: &mut Planner<'_, '_>) {}
+
+    /// Whether the module needs the server's next message whole. If it `is_own`, it responds to a hidden statement.
+    fn awaits_message(&self, _: &ResponseForwarder<'_>, _: &Connection, _is_own: bool) -> bool {
+        false
+    }
+
+    /// Whether a message of the server responds to a request of the module.
+    fn takes_message(
+        &self,
+        _: &mut ResponseForwarder<'_>,
+        _: &mut Connection,
+        _tag: u8,
+        _body: &[u8],
+    ) -> bool {
+        false
+    }
+
+    /// Whether the row of a hidden statement is for the module.
+    fn takes_row(&self, _: &mut ResponseForwarder<'_>, _body: &[u8]) -> bool {
+        false
+    }
+
+    /// Whether a notice is for the module.
+    fn takes_notice(&self, _: &mut ResponseForwarder<'_>, _body: &[u8]) -> bool {
+        false
+    }
+
+    /// Records the command tag of a client's statement.
+    fn note_tag(&self, _: &mut ResponseForwarder<'_>, _: &mut Connection, _tag: &[u8]) {}
+
+    /// Records the command tag of a hidden statement.
+    fn note_hidden_tag(&self, _: &mut Connection, _tag: &[u8]) {}
+
+    /// Records an error. Returns the one to send if the client would otherwise receive it unchanged.
+    fn note_error(
+        &self,
+        _: &mut ResponseForwarder<'_>,
+        _: &mut Connection,
+        _body: &[u8],
+    ) -> Option<Bytes> {
+        None
+    }
+
+    /// The client's error for one that the module has provoked.
+    fn translate_error(&self, _body: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    /// Whether the current ReadyForQuery inside a transaction block waits for the module.
+    fn delays_ready_in_block(&self, _: &mut ResponseForwarder<'_>, _: &Connection) -> bool {
+        false
+    }
+
+    /// Whether the last ReadyForQuery of a transaction waits for the module.
+    fn follows_transaction(&self, _: &ResponseForwarder<'_>) -> bool {
+        false
+    }
+
+    /// Records a ReadyForQuery. If the session `is_idle`, no request or transaction is in progress.
+    fn note_ready(&self, _: &mut ResponseForwarder<'_>, _: &Connection, _is_idle: bool) {}
 }
 
 /// What differs between a session that has its own backend and a pooled one.
@@ -111,9 +173,13 @@ pub(crate) fn mode_of(context: &SessionContext) -> &'static dyn Mode {
     if context.has_own_backend() { &OwnBackendMode } else { &PooledMode }
 }
 
+pub(crate) fn modules_of(mode: &'static dyn Mode) -> [&'static dyn Module; 2] {
+    [mode, &Sharding]
+}
+
 impl Planner<'_, '_> {
     pub(super) fn modules(&self) -> [&'static dyn Module; 2] {
-        [self.mode, &Sharding]
+        modules_of(self.mode)
     }
 
     /// The plan of the first module that has one.
