@@ -43,7 +43,10 @@ impl Attempt {
     pub(super) fn commit(&self) -> Option<&Response> {
         let (last, earlier) = self.responses.split_last()?;
         let has_failed = earlier.iter().enumerate().any(|(index, response)| {
-            !self.plan.is_undone(index) && error_outcome(response) == Some(Outcome::Failed)
+            // No rollback to a savepoint recovers from the end of the session.
+            let is_fatal = response.error.as_ref().is_some_and(|error| error.is_fatal());
+            (is_fatal || !self.plan.is_undone(index))
+                && error_outcome(response) == Some(Outcome::Failed)
         });
         let is_sent = self.responses.len() == self.plan.requests().len()
             && !matches!(self.plan.statements.last(), Some(Statement::Rollback));
@@ -213,5 +216,11 @@ mod tests {
         let recovering = [Savepoint, DivideByZero, RollbackToSavepoint, Commit];
         let responses = ["SAVEPOINT <T>", "ERROR:22012 <E>", "ROLLBACK <T>", ""];
         assert_eq!(outcome(Form::Pipeline, &recovering, &responses), Outcome::Disconnected);
+        for (error, expected) in
+            [("FATAL:40001", Outcome::Failed), ("FATAL:57P01", Outcome::Disconnected)]
+        {
+            let responses = ["SAVEPOINT <T>", error, "", ""];
+            assert_eq!(outcome(Form::Pipeline, &recovering, &responses), expected);
+        }
     }
 }

@@ -6,7 +6,7 @@ use synapsedb_dev::shared::Exclusive;
 use synapsedb_dev::{Cluster, Shared, eventually};
 
 use crate::failover::{make_primary, tolerate_silence};
-use crate::router_transparency::wire::Wire;
+use crate::router_transparency::wire::{Wire, cancel};
 use crate::{NOTICED, await_rows, binary};
 
 static CLUSTER: Shared = Shared::new();
@@ -260,6 +260,34 @@ async fn the_queries_of_the_router_wait_for_no_deferrable_snapshot() {
     ] {
         tokio::time::timeout(NOTICED, report.rows(sql)).await.unwrap().unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancel_request_after_a_statement_leaves_its_session_restorable() {
+    const WAITER: &str = "select query_start from pg_stat_activity where wait_event_type = 'Lock'";
+    let cluster = cluster().await;
+    let (endpoint, primary) = (cluster.write_endpoint(), cluster.node(1));
+    let mut client = after(&endpoint, "select 1").await;
+    // The router reads this view after a statement that changes a setting.
+    let blocker = primary.agent_server().session().await;
+    blocker.rows("begin; lock pg_catalog.pg_cursors").await.unwrap();
+    client.value("set work_mem = '9MB'").await;
+    let waiter = async || primary.agent_server().rows(WAITER).await;
+    eventually("the router waits", NOTICED, async || match waiter().await.len() {
+        1 => Ok(()),
+        count => Err(format!("{count} sessions wait")),
+    })
+    .await;
+    let first = waiter().await;
+    cancel(endpoint.port, client.pid, &client.key).await;
+    eventually("the query of the router is canceled", NOTICED, async || {
+        if waiter().await == first { Err("it still waits".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    blocker.rows("rollback").await.unwrap();
+    assert_eq!(client.value("show work_mem").await, "9MB");
+    make_primary(&cluster, 2).await;
+    assert_eq!(client.value("show work_mem").await, "9MB");
 }
 
 #[tokio::test(flavor = "multi_thread")]

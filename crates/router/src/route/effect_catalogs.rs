@@ -150,7 +150,7 @@ impl NodeCatalog {
             return Err(refused(LOCK_NOT_AVAILABLE, "a recent attempt has timed out"));
         }
         let snapshot = Snapshot::new(Arc::clone(&previous.catalog), schema);
-        let result = self.load(snapshot, &mut known, server).await;
+        let result = self.load(snapshot, &mut known, server, cancel).await;
         if matches!(&result, Err(QueryError::Refused(why)) if why.sqlstate == LOCK_NOT_AVAILABLE) {
             *self.timed_out.lock() = Some(Instant::now());
         }
@@ -163,15 +163,17 @@ impl NodeCatalog {
         mut snapshot: Snapshot,
         known: &mut Option<String>,
         server: &mut Connection,
+        cancel: &CancellationToken,
     ) -> Result<(), QueryError> {
         let query = |sql: &str| [include_str!("catalog_session.sql"), sql].concat();
-        let fingerprint = server.ask(&query(FINGERPRINT_SQL)).await?.concat().pop().flatten();
+        let fingerprint =
+            server.ask_until(&query(FINGERPRINT_SQL), cancel).await?.concat().pop().flatten();
         if fingerprint != *known {
-            let rows = match server.ask(&query(DEFINITIONS_SQL)).await {
+            let rows = match server.ask_until(&query(DEFINITIONS_SQL), cancel).await {
                 // Some bytes of other encodings have no equivalent in UTF-8.
                 Err(QueryError::Refused(why)) if matches!(&*why.sqlstate, "22P05" | "22021") => {
                     let sql = format!("set local client_encoding = sql_ascii; {DEFINITIONS_SQL}");
-                    server.ask(&query(&sql)).await?
+                    server.ask_until(&query(&sql), cancel).await?
                 }
                 rows => rows?,
             };

@@ -16,6 +16,7 @@ use synapsedb_pg::wire::{backend, frontend};
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::Servers;
 use super::account::Account;
@@ -39,6 +40,8 @@ use crate::wire::socket::Socket;
 const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// The timeout for the router's own queries on a node that has failed. Possibly only its agent is down.
 const FAILED_ASKED_FOR: Duration = Duration::from_millis(750);
+/// A server sends the signal of a cancel request twice: to the backend, and to its process group.
+const CANCEL_RETRIES: u32 = 2;
 
 /// How long a login through the server's agent may take. The agent admits one connection at a time.
 const TRUSTED_LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -194,9 +197,31 @@ impl Connection {
     /// # Errors
     /// The connection broke, or the server's error.
     pub(crate) async fn ask(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        self.ask_until(sql, &CancellationToken::new()).await
+    }
+
+    /// Like [`ask`](Self::ask) for statements that a client waits for, and may `cancel`.
+    ///
+    /// Any other cancel request was meant for the client's previous statement, and a server would have ignored it. The
+    /// statements therefore run again, unless they were part of a transaction block.
+    pub(crate) async fn ask_until(
+        &mut self,
+        sql: &str,
+        cancel: &CancellationToken,
+    ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
         // A Query drops the unnamed statement.
         self.unnamed = None;
-        self.request(&query(sql).map_err(QueryError::Broken)?).await
+        let request = query(sql).map_err(QueryError::Broken)?;
+        let mut retries = if self.status == b'I' { CANCEL_RETRIES } else { 0 };
+        loop {
+            let result = self.request(&request).await;
+            let is_canceled =
+                matches!(&result, Err(QueryError::Refused(why)) if why.sqlstate == "57014");
+            if !is_canceled || retries == 0 || self.status != b'I' || cancel.is_cancelled() {
+                return result;
+            }
+            retries -= 1;
+        }
     }
 
     /// Like [`ask`](Self::ask) for a fast-path call, which is neither parsed nor planned. Values are in text format.
