@@ -1,6 +1,7 @@
 //! Nodes join, are reseeded and leave under load: no writer pauses, and no row is lost or duplicated.
 
 use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;
 use std::process::Stdio;
@@ -381,7 +382,7 @@ async fn cluster_with_small_segments() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_replicate_after_a_reseed_and_a_join_with_small_wal_segments() {
+async fn writes_replicate_after_a_repeated_reseed_and_a_join_with_small_wal_segments() {
     const POSITION: &str = "select pg_current_wal_lsn() - '0/0'";
     let position = async |node: &Node| node.value(POSITION).await.parse::<u64>().unwrap();
     let mut cluster = cluster_with_small_segments().await;
@@ -392,6 +393,14 @@ async fn writes_replicate_after_a_reseed_and_a_join_with_small_wal_segments() {
     let used = position(node).await;
     node.sql("insert into small values (0)").await;
     cluster.all_show("table small", &["0"]).await;
+    node.stop();
+    // The first attempt fails after the other node has admitted a new incarnation.
+    let unreadable = cluster.node(1).pgdata().join("unreadable");
+    std::fs::OpenOptions::new().write(true).create_new(true).mode(0).open(&unreadable).unwrap();
+    let data = cluster.data().to_string_lossy().into_owned();
+    let failure = cluster.binary().output(&["node", "reseed", "2", "--yes", "--data", &data]);
+    assert!(format!("{:#}", failure.unwrap_err()).contains("pg_basebackup failed"));
+    std::fs::remove_file(unreadable).unwrap();
     node.stop();
     cluster.command(&["node", "reseed", "2", "--yes", "--timeout", "120"]);
     assert!(position(cluster.node(1)).await < used, "the copy's WAL did not have to be advanced");

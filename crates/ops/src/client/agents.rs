@@ -309,7 +309,9 @@ impl<'a> Agents<'a> {
                 let text = lane.get(key).and_then(Value::as_str).unwrap_or_default();
                 text.parse().map_err(|_| anyhow!("node {member} did not report {key}"))
             };
-            all.push((member, at("received_lsn")?, at("applied_lsn")?));
+            // After a failed reseed, the spool belongs to an incarnation without any transaction.
+            let applied = at("applied_lsn")?;
+            all.push((member, at("received_lsn")?.max(applied), applied));
         }
         let most = all.iter().map(|(_, received, _)| *received).max().unwrap_or_default();
         if most < through {

@@ -15,17 +15,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn cancel_statement(worker: &Worker, entry: &SessionEntry) {
     let Some(target) = entry.current.borrow().clone() else { return };
     let (started, responses) = (Instant::now(), entry.responses.get());
-    let mut first_wait = None;
+    let (mut first_wait, mut is_first) = (None, true);
     while entry.may_commit.get() {
         let wait = waiting_commit(&worker.routes.cluster, &target).await;
         let is_assigned = entry.current.borrow().as_ref().is_some_and(|it| Rc::ptr_eq(it, &target));
         if !is_assigned || entry.responses.get() != responses {
             return;
         }
-        // A procedure that commits in a loop is usually waiting, but not for the same transaction.
-        if wait.is_none() || *first_wait.get_or_insert_with(|| wait.clone()) != wait {
+        let is_running = match wait {
+            // A short request would reach its commit before the signal, so only a second look counts.
+            None => !is_first,
+            // A procedure that commits in a loop is usually waiting, but not for the same transaction.
+            Some(wait) => *first_wait.get_or_insert_with(|| wait.clone()) != wait,
+        };
+        if is_running {
             break;
         }
+        is_first = false;
         if started.elapsed() >= WAIT_MAX {
             return entry.tell(EndRequest::UnconfirmedCommit);
         }

@@ -189,6 +189,7 @@ impl Session {
                             return Err(Termination::telling(EndedBy::Server, &failure));
                         }
                         Err(failure) => {
+                            std::future::poll_fn(|cx| self.poll_followers(cx)).await?;
                             self.client.refuse(failure);
                             continue;
                         }
@@ -302,6 +303,14 @@ impl Session {
                 return Poll::Pending;
             }
         }
+    }
+
+    /// Reads the requests that have arrived during a wait. They were sent before the client could see it fail.
+    fn poll_followers(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Termination>> {
+        if self.client.inbox.len() < self.context.worker.query_bytes_max() {
+            self.client.buffer_input(&self.context, cx).map_err(Termination::quietly)?;
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Whether a request is waiting that needs a server. Responds to those that need none.
