@@ -335,6 +335,32 @@ async fn sessions_of_other_agents_survive_the_loss_of_the_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_commit_is_not_canceled_while_the_agent_of_its_node_is_silent() {
+    const WAITERS: &str = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and application_name = 'payer'";
+    let cluster = binary().with_default_routing().with_default_durability().lay_out(3);
+    let own_endpoint = Server::new("the write endpoint of node 2", cluster.ports().postgres(9));
+    cluster.nodes().iter().for_each(|node| node.configure("failover.reachable_age_ms", 30_000));
+    cluster.node(2).configure("router.write_listen", format!("127.0.0.1:{}", own_endpoint.port));
+    cluster.start().await;
+    make_primary(&cluster, 1).await;
+    await_rows(&own_endpoint, NODE, &["1"]).await;
+    own_endpoint.sql("create table payment (id int primary key)").await;
+    let (mut payer, _) = Wire::login(&own_endpoint, &[("application_name", "payer")]).await;
+    payer.value("begin; insert into payment values (1)").await;
+    let (pid, key, primary) = (payer.pid, payer.key.clone(), cluster.node(1));
+
+    primary.pause_agent();
+    let (lines, ()) = tokio::join!(payer.query("commit"), async {
+        await_rows(&primary.agent_server(), WAITERS, &["1"]).await;
+        cancel(own_endpoint.port, pid, &key).await;
+    });
+    assert!(lines[0].contains("C=08007"), "{lines:?}");
+    assert_eq!(primary.value("select count(*) from payment").await, "0");
+    primary.resume();
+    cluster.all_show("table payment", &["1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_full_server_refuses_at_once_and_an_older_node_keeps_its_pool() {
     let cluster = binary().with_default_routing().lay_out(1);
     let node = cluster.node(1);

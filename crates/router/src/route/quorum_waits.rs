@@ -27,7 +27,22 @@ impl ServerQuery for WaitingCommit {
     }
 }
 
-/// The ID of the transaction for which a session is waiting, if its node confirms that it does.
-pub(crate) async fn waiting_commit(cluster: &Cluster, session: &CancelKey) -> Option<String> {
-    WaitingCommit(session.pid()).on(cluster, session.address.node).await?
+/// Whether a session is waiting.
+#[derive(PartialEq, Eq)]
+pub(crate) enum QuorumWait {
+    No,
+    /// It waits for the commit of the transaction with this ID.
+    For(String),
+    /// Its node's agent does not respond, which is itself a reason for commits to wait.
+    Unknown,
+}
+
+pub(crate) async fn waiting_commit(cluster: &Cluster, session: &CancelKey) -> QuorumWait {
+    if cluster.replication.is_none() {
+        return QuorumWait::No;
+    }
+    match WaitingCommit(session.pid()).on(cluster, session.address.node).await {
+        Some(wait) => wait.map_or(QuorumWait::No, QuorumWait::For),
+        None => QuorumWait::Unknown,
+    }
 }

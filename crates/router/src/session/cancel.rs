@@ -4,11 +4,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::worker::Worker;
-use crate::route::quorum_waits::waiting_commit;
+use crate::route::quorum_waits::{QuorumWait, waiting_commit};
 use crate::servers::session_entry::{EndRequest, SessionEntry};
 
 /// How long a commit may keep waiting for other members after a cancel request before its session ends.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The same while it is unknown whether the session waits.
+const UNKNOWN_MAX: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Cancels the session's running statement, if any.
@@ -22,17 +24,22 @@ pub(crate) async fn cancel_statement(worker: &Worker, entry: &SessionEntry) {
         if !is_assigned || entry.responses.get() != responses {
             return;
         }
+        let limit = if wait == QuorumWait::Unknown { UNKNOWN_MAX } else { WAIT_MAX };
         let is_running = match wait {
             // A short request would reach its commit before the signal, so only a second look counts.
-            None => !is_first,
+            QuorumWait::No if std::mem::take(&mut is_first) => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            QuorumWait::No => true,
             // A procedure that commits in a loop is usually waiting, but not for the same transaction.
-            Some(wait) => *first_wait.get_or_insert_with(|| wait.clone()) != wait,
+            QuorumWait::For(id) => *first_wait.get_or_insert_with(|| id.clone()) != id,
+            QuorumWait::Unknown => false,
         };
         if is_running {
             break;
         }
-        is_first = false;
-        if started.elapsed() >= WAIT_MAX {
+        if started.elapsed() >= limit {
             return entry.tell(EndRequest::UnconfirmedCommit);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

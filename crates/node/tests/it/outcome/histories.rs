@@ -369,9 +369,9 @@ async fn no_statement_commits_after_a_refused_begin() {
     let (mut wire, _) = Wire::login(&endpoint, &[("statement_timeout", "3s")]).await;
     let mut holder = login(&endpoint, "holder").await;
     holder.query("begin; select 1").await;
-    wire.send(&q("begin").bytes).await;
+    wire.send(&q("begin").into_bytes()).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    wire.send(&q(PAY).bytes).await;
+    wire.send(&q(PAY).into_bytes()).await;
     assert_eq!((sqlstates(&wire.answer(2).await), wire.status), (vec!["57014", "25P02"], b'E'));
     holder.query("rollback").await;
     // A client can repeat a BEGIN that was refused, and a whole transaction.

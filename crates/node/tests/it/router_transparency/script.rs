@@ -31,7 +31,7 @@ const SECOND_SHOWS: &str =
 
 /// The messages that are sent together, what ends their response, and what the response must contain.
 pub struct Step {
-    pub bytes: BytesMut,
+    bytes: BytesMut,
     ends: Ends,
     expected: Vec<String>,
 }

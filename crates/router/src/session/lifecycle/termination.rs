@@ -362,7 +362,8 @@ impl Session {
             return;
         }
         let is_waiting = self.context.entry.may_commit.get()
-            && quorum_waits::waiting_commit(self.context.cluster(), &server.cancel).await.is_some();
+            && quorum_waits::waiting_commit(self.context.cluster(), &server.cancel).await
+                != quorum_waits::QuorumWait::No;
         if !is_waiting {
             let _ = server.cancel.send(&self.context.worker.servers).await;
         }
