@@ -209,12 +209,9 @@ impl Connection {
         sql: &str,
         cancel: &CancellationToken,
     ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
-        // A Query drops the unnamed statement.
-        self.unnamed = None;
-        let request = query(sql).map_err(QueryError::Broken)?;
         let mut retries = if self.status == b'I' { CANCEL_RETRIES } else { 0 };
         loop {
-            let result = self.request(&request).await;
+            let result = self.ask_once(sql).await;
             let is_canceled =
                 matches!(&result, Err(QueryError::Refused(why)) if why.sqlstate == "57014");
             if !is_canceled || retries == 0 || self.status != b'I' || cancel.is_cancelled() {
@@ -222,6 +219,16 @@ impl Connection {
             }
             retries -= 1;
         }
+    }
+
+    /// Like [`ask`](Self::ask), but any cancel request ends the statements.
+    pub(super) async fn ask_once(
+        &mut self,
+        sql: &str,
+    ) -> Result<Vec<Vec<Option<String>>>, QueryError> {
+        // A Query drops the unnamed statement.
+        self.unnamed = None;
+        self.request(&query(sql).map_err(QueryError::Broken)?).await
     }
 
     /// Like [`ask`](Self::ask) for a fast-path call, which is neither parsed nor planned. Values are in text format.

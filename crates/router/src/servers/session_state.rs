@@ -263,7 +263,7 @@ pub(crate) async fn reset(
     if server.guarded {
         reveal_guard(server);
     }
-    server.ask(&sql).await?;
+    server.ask_once(&sql).await?;
     server.applied = Rc::clone(if is_readable { wanted } else { &server.startup });
     server.reported = interner.intern(Settings::clone(&server.reported));
     server.usage = Usage::default();

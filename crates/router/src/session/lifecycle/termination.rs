@@ -189,12 +189,13 @@ impl Session {
         if has_state { Err(self.termination_for(end, NO_EFFECT)) } else { Ok(None) }
     }
 
-    /// Cancels the running statement. The client does not wait for a failed node.
+    /// Cancels the running statement. The client does not wait for a failed node, which also cannot tell whether a
+    /// commit waits for its quorum.
     async fn cancel_at(&self, server: &Connection) {
         let worker = &self.context.worker;
         if !worker.routes.has_failed(server.node()) {
             self.cancel_if_busy(server).await;
-        } else if server.expected.is_running() {
+        } else if server.expected.is_running() && !self.context.entry.may_commit.get() {
             let (cancel, servers) = (Rc::clone(&server.cancel), Rc::clone(&worker.servers));
             worker.servers.events.spawn(async move { _ = cancel.send(&servers).await });
         }
