@@ -336,7 +336,8 @@ async fn sessions_of_other_agents_survive_the_loss_of_the_primary() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_is_not_canceled_while_the_agent_of_its_node_is_silent() {
-    const WAITERS: &str = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' and application_name = 'payer'";
+    const WAITERS: &str = "select count(*) from pg_stat_activity where wait_event = 'SyncRep' \
+        and application_name = 'payer'";
     let cluster = binary().with_default_routing().with_default_durability().lay_out(3);
     let own_endpoint = Server::new("the write endpoint of node 2", cluster.ports().postgres(9));
     cluster.nodes().iter().for_each(|node| node.configure("failover.reachable_age_ms", 30_000));

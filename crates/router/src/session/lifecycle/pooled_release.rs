@@ -1,4 +1,4 @@
-//! Ends the transaction of a pooled session: returns its connection to the pool, or keeps it because the session is pinned.
+//! Ends the transaction of a pooled session: returns its connection to the pool, unless the session is pinned.
 
 use std::rc::Rc;
 use std::time::Instant;
