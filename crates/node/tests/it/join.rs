@@ -396,7 +396,7 @@ async fn writes_replicate_after_a_repeated_reseed_and_a_join_with_small_wal_segm
     node.stop();
     // The first attempt fails after the other node has admitted a new incarnation.
     let unreadable = cluster.node(1).pgdata().join("unreadable");
-    std::fs::OpenOptions::new().write(true).create_new(true).mode(0).open(&unreadable).unwrap();
+    std::fs::OpenOptions::new().write(true).create_new(true).mode(0o0).open(&unreadable).unwrap();
     let data = cluster.data().to_string_lossy().into_owned();
     let failure = cluster.binary().output(&["node", "reseed", "2", "--yes", "--data", &data]);
     assert!(format!("{:#}", failure.unwrap_err()).contains("pg_basebackup failed"));
