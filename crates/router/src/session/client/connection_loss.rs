@@ -198,8 +198,7 @@ impl LostConnection {
 
 /// The error that reports the fate of a request whose response is lost.
 fn failure(fate: Fate, why: &str, lost: &LostConnection) -> Failure {
-    let unknown =
-        format!("it is unknown whether the transaction took effect, because {}", lost.doubt);
+    let unknown = format!("it is unknown whether the transaction took effect: {}", lost.doubt);
     let retry = match lost.pin.is_none() {
         true => "Retry the transaction. The session is still open.",
         false => "Connect again, and retry the transaction.",
